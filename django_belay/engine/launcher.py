@@ -24,6 +24,8 @@ from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
 #: The seconds without clients after which a journal owner exits, if this subprocess has to start one.
 IDLE_EXIT_VARIABLE = "BELAY_OWNER_IDLE_EXIT"
+#: The return code of a process whose parent exited first, so that nobody learned the real one.
+EXIT_UNKNOWN = 256
 
 _PROGRAM_VARIABLE = "BELAY_PARENT_PROGRAM"
 _LAST_STANDARD_FILE = 2
@@ -198,6 +200,8 @@ def open_standard_files() -> None:
 
 def describe_exit(code: int) -> str:
     """Describe a process's return code, such as "exited with code 1" or "was killed by SIGSEGV"."""
+    if code == EXIT_UNKNOWN:
+        return "exited with an unknown code"
     if code >= 0:
         return f"exited with code {code}"
     try:

@@ -141,6 +141,17 @@ def test_worker_outlives_its_template_process(project):
 
 
 @pytest.mark.full
+def test_clean_stop_is_not_a_crash_after_the_template_process_was_killed(project):
+    project.create(JOBS)
+    worker, first = start(project, "--preload")
+    psutil.Process(first).parent().kill()
+    project.until(lambda: "The template process exited" in project.log())
+    stop(project, worker)
+    assert f"(pid {first}) stopped." in project.log()
+    assert "unexpectedly" not in project.log()
+
+
+@pytest.mark.full
 def test_preload_is_refused_with_gevent(project):
     project.create(JOBS)
     project.write("manage.py", "from gevent import monkey; monkey.patch_all()\n" + MANAGE)

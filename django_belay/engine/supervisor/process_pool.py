@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
-from django_belay.engine.launcher import Process, describe_exit
+from django_belay.engine.launcher import EXIT_UNKNOWN, Process, describe_exit
 from django_belay.engine.telemetry import worker_log
 
 #: The exit code of a worker process whose settings are invalid, so that a restart would not help.
@@ -157,7 +157,8 @@ class ProcessPool:
 
     def _handle_exit(self, member: PoolMember) -> None:
         code = member.process.returncode or 0
-        if member.is_dismissed or (member.state == "draining" and code == 0):
+        has_drained = member.state == "draining" and code in (0, EXIT_UNKNOWN)
+        if member.is_dismissed or has_drained:
             worker_log.info("%s stopped.", member)
             return
         if member.state == "starting":

@@ -25,7 +25,13 @@ from django_belay._compat.cpython import exit_without_unwinding
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.db.job_connections import close_before_fork
 from django_belay.engine.ipc import Channel
-from django_belay.engine.launcher import Process, has_terminal, ignore_signal, open_standard_files
+from django_belay.engine.launcher import (
+    EXIT_UNKNOWN,
+    Process,
+    has_terminal,
+    ignore_signal,
+    open_standard_files,
+)
 from django_belay.engine.programs import adopt_marker, is_running, new_marker
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker import forkserver
@@ -134,7 +140,7 @@ class ForkedProcess:
             if (status := self._client.wait_for_exit(self._token, 0)) is not None:
                 self.returncode = os.waitstatus_to_exitcode(status)
             elif self._client.is_gone and not (self._process and is_running(self._process)):
-                self.returncode = 1  # Only the template could have learned the real code.
+                self.returncode = EXIT_UNKNOWN  # Only the template could have learned the real code.
         return self.returncode
 
     def kill(self) -> None:
