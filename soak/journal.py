@@ -71,10 +71,11 @@ class JournalDriver:
         if self._storage is None:
             from django_belay import conf
             from django_belay.db import journal_connection
+            from django_belay.db.store_client import StoreClient
 
             options = conf.get().journal
             assert options is not None
-            self._storage = journal_connection.remote_store(options)
+            self._storage = StoreClient(journal_connection.WaitForOwner(options))
         return self._storage
 
     def _retry(self, work: Callable[[Any], T], *, timeout_s: float = TIMEOUT_S) -> T:

@@ -11,7 +11,7 @@ import signal
 from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
@@ -20,9 +20,13 @@ from django_belay import conf
 from django_belay.conf import _default_journal
 from django_belay.contract.actions import Cancel
 from django_belay.contract.state import INCOMPLETE
+from django_belay.db.store_client import Call, Policy, StoreClient
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.base import JobFilter, Listener, Storage
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.store.store import JournalOperations
+
+T = TypeVar("T")
 
 _UNFINISHED = JobFilter(states=INCOMPLETE)
 
@@ -101,26 +105,29 @@ class DatabaseTie:
         return frozenset()
 
 
-class TiedStore:
-    """A worker process's storage. It checks the tie before each claim and each new database connection."""
+class CheckTie:
+    """Adds to a worker process's policy a check of the tie before each claim and each new database connection."""
 
-    def __init__(self, storage: Storage, tie: DatabaseTie) -> None:
-        self._storage = storage
+    def __init__(self, policy: Policy, tie: DatabaseTie) -> None:
+        self._policy = policy
         self._tie = tie
         self._identity = tie.read_identity()
         connection_created.connect(self._check_connection)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._storage, name)
-
-    def ack_and_claim(self, *args: Any, **kwargs: Any) -> Any:
-        if self._is_replaced():
+    def run(self, call: Call[T]) -> T:
+        if call.method is JournalOperations.ack_and_claim and self._is_replaced():
             os.kill(os.getpid(), signal.SIGTERM)  # Its connections and running jobs belong to the old file.
             raise Unavailable("The database was replaced, so this worker process is restarting.")
-        return self._storage.ack_and_claim(*args, **kwargs)
+        return self._policy.run(call)
+
+    def listener(self) -> Listener | None:
+        return self._policy.listener()
+
+    def close(self) -> None:
+        self._policy.close()
 
     def _is_replaced(self) -> bool:
-        identity = self._tie.check(self._storage)
+        identity = self._tie.check(StoreClient(self._policy))
         if self._identity and self._identity.isdisjoint(identity):
             return True
         self._identity = identity

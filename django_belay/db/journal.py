@@ -22,10 +22,11 @@ from django_belay import conf, db
 from django_belay.contract.actions import Cancel, Unfreeze
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection, testcase_commits
-from django_belay.db.database_tie import TiedStore, database_tie
+from django_belay.db.database_tie import CheckTie, database_tie
 from django_belay.db.outbox import table
 from django_belay.db.outbox.client import Outbox
-from django_belay.db.outbox.reads import RequestStore
+from django_belay.db.outbox.reads import ReadIndex
+from django_belay.db.store_client import Policy, StoreClient
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
@@ -41,7 +42,7 @@ from django_belay.storage.journal.store.store import JournalOperations
 #: The journal stores the results of an enqueue in one record.
 _MAX_JOBS_PER_WRITE = 50_000
 
-_stores: list[JournalOperations] = []
+_stores: list[StoreClient] = []
 _outboxes: list[Outbox] = []
 os.register_at_fork(after_in_child=_outboxes.clear)
 
@@ -54,10 +55,11 @@ class JournalClient:
 
     @property
     def storage(self) -> JournalOperations:
-        store, is_request = _shared_store(), db.serves_requests.is_set() and not active_run()
+        store = _shared_store()
+        is_request = db.serves_requests.is_set() and not active_run()
         # A process that opens the journal for each operation changes it without updating the index.
         if is_request and journal_connection.expects_owner(_options()) and (outbox := self.outbox):
-            return cast(JournalOperations, RequestStore(store, outbox))
+            return StoreClient(ReadIndex(store.policy, outbox))
         return store
 
     @property
@@ -160,22 +162,23 @@ def storage_for_client() -> JournalClient:
 
 def storage_for_worker(*, pool_size: int, **_: object) -> Storage:
     """Return a storage that connects to the journal owner. The caller must close it."""
-    remote: Storage = journal_connection.remote_store(
+    policy: Policy = journal_connection.WaitForOwner(
         _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_TAKEOVER_S
     )
-    tie = database_tie()
-    return remote if tie is None else cast(Storage, TiedStore(remote, tie))
+    if tie := database_tie():
+        policy = CheckTie(policy, tie)
+    return StoreClient(policy)
 
 
 @contextmanager
 def storage_for_supervisor() -> Iterator[Storage]:
     """Yield a storage that owns the journal, or that connects to the current owner if there is one."""
-    with closing(journal_connection.SupervisedStore(_options())) as store:
+    with closing(StoreClient(journal_connection.TakeOver(_options()))) as store:
         if tie := database_tie():
-            tie.check(cast(Storage, store))
+            tie.check(store)
         # Notice a restored database before any job is claimed.
         journal_connection.deliver_outbox(store, _options())
-        yield cast(Storage, store)
+        yield store
 
 
 def check_database() -> None:
@@ -220,18 +223,18 @@ def index_path(configured: Path) -> Path:
     return configured
 
 
-def _shared_store() -> JournalOperations:
+def _shared_store() -> StoreClient:
     """Return the store that all threads of this process share."""
     if not _stores:  # If threads race to create it, they all use the first, and the others never connect.
-        _stores.append(_create_store())
+        _stores.append(StoreClient(_choose_policy()))
     return _stores[0]
 
 
-def _create_store() -> JournalOperations:
+def _choose_policy() -> Policy:
     options = _options()
     if journal_connection.auto_serve_blocker(options) is None:
-        return journal_connection.remote_store(options)
-    return cast(JournalOperations, journal_connection.OnDemandStore(options))
+        return journal_connection.WaitForOwner(options)
+    return journal_connection.OpenPerCall(options)
 
 
 def _options() -> conf.JournalOptions:

@@ -2,6 +2,7 @@
 
 A client that cannot start a process (see ``auto_serve_blocker()``) opens the journal itself for the duration
 of each operation. With ``dedicated_owner``, every process waits for ``belay_journal serve`` instead.
+See :mod:`django_belay.db.store_client` for how the policies in this module are used.
 """
 
 from __future__ import annotations
@@ -14,23 +15,23 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from django.conf import ENVIRONMENT_VARIABLE
 from django.db import Error
 
 from django_belay import conf, db
-from django_belay.contract.job import Job
 from django_belay.db.outbox.relay import WAIT_S, Relay, deliver, own_connection
-from django_belay.db.outbox.steps import atomic_step
 from django_belay.db.outbox.table import Chain
+from django_belay.db.store_client import Call, StoreClient
 from django_belay.db.transactions import call_in_thread
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
 from django_belay.exceptions import BelayError, JobNotFound, JournalError, JournalLocked, Unavailable
+from django_belay.storage.base import Listener
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -38,10 +39,12 @@ from django_belay.storage.journal.rpc.connector import QUICK_OPEN_S, Connector, 
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
-from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.journal")
+
+T = TypeVar("T")
 
 #: The largest store that a client opens for a single operation. A larger one is too slow for a web request.
 MAX_ON_DEMAND_BYTES: Final = 32 * 2**20
@@ -158,32 +161,6 @@ def start_detached(options: conf.JournalOptions) -> subprocess.Popen[bytes]:
     return process
 
 
-def remote_store(
-    options: conf.JournalOptions,
-    *,
-    connections: int = 64,
-    start: StartOwner | None = None,
-    after_s: float = 0.0,
-) -> RemoteStore:
-    """Return a client of the journal owner. It calls ``start`` after ``after_s`` seconds with no owner."""
-    directory = journal_directory(options)
-    if start is None and auto_serve_blocker(options) is None:
-        start = partial(start_detached, options)
-    connector = Connector(
-        directory,
-        start=start,
-        after_s=after_s,
-        is_dedicated=options.dedicated_owner,
-        may_wait=db.waits_for_owner.get,
-    )
-    write_settings = WriteSettings(durability=options.durability, profile=options.profile)
-    store = _DjangoStore(
-        connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
-    )
-    store.options = options
-    return store
-
-
 def running_owner(options: conf.JournalOptions) -> RemoteStore:
     """Return a client that raises ``Unavailable`` at once if no owner is serving the journal."""
     connector = Connector(journal_directory(options), start=None)
@@ -197,26 +174,15 @@ def check_owner(options: conf.JournalOptions) -> None:
 
 
 class _WaitingStore(RemoteStore):
-    """A client whose calls from a job, through its context or not, wait while the disk is full."""
+    """An RPC client whose calls from a job, through its context or not, wait while the disk is full."""
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return wait_for_disk_space(partial(super()._call, method, *args, **kwargs))
 
 
-class _DjangoStore(_WaitingStore):
-    """A client that also uses the outbox."""
-
-    options: conf.JournalOptions
-    atomic_step = staticmethod(atomic_step)
-
-    def get_job(self, job_id: int) -> Job:
-        with suppress(JobNotFound):
-            return super().get_job(job_id)
-        deliver_outbox(self, self.options)  # Another process may just have committed the job.
-        return super().get_job(job_id)
-
-
-def deliver_outbox(store: Any, options: conf.JournalOptions, *, timeout_s: float | None = WAIT_S) -> None:
+def deliver_outbox(
+    store: JournalOperations, options: conf.JournalOptions, *, timeout_s: float | None = WAIT_S
+) -> None:
     """Try to deliver the outbox on another connection, whatever the state of the caller's."""
 
     def run() -> None:
@@ -230,51 +196,88 @@ def deliver_outbox(store: Any, options: conf.JournalOptions, *, timeout_s: float
         wait([call_in_thread(run)], timeout_s)
 
 
-class OnDemandStore:
-    """A storage that uses the journal owner if there is one, or else opens the journal per operation."""
+class WaitForOwner:
+    """Sends calls to the journal owner. If there is none, it starts one if it may, and waits.
 
-    def __init__(self, options: conf.JournalOptions) -> None:
+    Args:
+        start: Starts an owner. The default starts a separate process, unless ``auto_serve_blocker()`` objects.
+        after_s: How long there must have been no owner before one is started.
+    """
+
+    def __init__(
+        self,
+        options: conf.JournalOptions,
+        *,
+        connections: int = 64,
+        start: StartOwner | None = None,
+        after_s: float = 0.0,
+    ) -> None:
         self._options = options
-        self._journal = journal_directory(options)
-        self._remote = remote_store(options, start=self._start_temporary_owner)
-        self._ownership_lock = threading.Lock()
-        self._temporary_owner: Owner | None = None
-        self._has_owned = False
+        if start is None and auto_serve_blocker(options) is None:
+            start = partial(start_detached, options)
+        connector = Connector(
+            journal_directory(options),
+            start=start,
+            after_s=after_s,
+            is_dedicated=options.dedicated_owner,
+            may_wait=db.waits_for_owner.get,
+        )
+        write_settings = WriteSettings(durability=options.durability, profile=options.profile)
+        self._remote = _WaitingStore(
+            connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
+        )
 
-    atomic_step = staticmethod(atomic_step)
-    capabilities = JournalStore.capabilities
-    pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.
+    def run(self, call: Call[T]) -> T:
+        if call.method is JournalOperations.get_job:
+            with suppress(JobNotFound):
+                return call.run_on(self._remote)
+            deliver_outbox(self._remote, self._options)  # Another process may just have committed the job.
+        return call.run_on(self._remote)
 
-    def listener(self) -> Any:
-        """Return a notification listener, or ``None`` if no owner is running to send notifications."""
-        # Not self._remote: listening alone must not make this process the owner.
-        return remote_store(self._options).listener() if self._journal.has_owner() else None
+    def listener(self) -> Listener | None:
+        return self._remote.listener()
 
     def close(self) -> None:
         self._remote.close()
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or not callable(getattr(JournalStore, name, None)):
-            raise AttributeError(name)
-        return partial(self._call, name)
 
-    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+class OpenPerCall:
+    """Sends a call to the journal owner if there is one, or else opens the store for that call."""
+
+    def __init__(self, options: conf.JournalOptions) -> None:
+        self._options = options
+        self._journal = journal_directory(options)
+        self._remote = WaitForOwner(options, start=self._start_temporary_owner)
+        self._ownership_lock = threading.Lock()
+        self._temporary_owner: Owner | None = None
+        self._has_owned = False
+
+    def run(self, call: Call[T]) -> T:
         deadline = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
             if self._options.dedicated_owner or self._journal.has_owner():
                 try:
-                    return getattr(self._remote, name)(*args, **kwargs)
+                    return self._remote.run(call)
                 finally:
                     self._stop_temporary_owner()
-            if not (db.waits_for_owner.get() or self._is_unlocked_soon()):
-                check_owner(self._options)
+            if not db.waits_for_owner.get() and not self._is_unlocked_soon():
+                check_owner(self._options)  # Raises, unless the lock's holder has started to serve.
                 continue
             try:
                 with self._ownership_lock, self._open_store() as store:
-                    return getattr(store, name)(*args, **kwargs)
-            except JournalLocked:
+                    return call.run_on(store)
+            except JournalLocked:  # Another process opened the store first.
                 if time.monotonic() >= deadline:
                     raise
+
+    def listener(self) -> Listener | None:
+        if not self._journal.has_owner():
+            return None
+        # Not self._remote: listening alone must not make this process the owner.
+        return WaitForOwner(self._options).listener()
+
+    def close(self) -> None:
+        self._remote.close()
 
     def _is_unlocked_soon(self) -> bool:
         """Wait briefly for the store's lock, which another client may be holding for a single operation."""
@@ -329,33 +332,33 @@ def store_bytes(journal: JournalDirectory) -> int:
     return total
 
 
-class SupervisedStore:
-    """A supervisor's storage, which owns the journal whenever possible, unless ``dedicated_owner`` is on.
+class TakeOver:
+    """Makes this process the journal owner whenever possible, unless ``dedicated_owner`` is on.
 
-    While another process is the owner, operations are sent to it. The supervisor takes over when it exits.
+    While another process is the owner, calls are sent to it. The first call after it exits takes over.
     """
 
     def __init__(self, options: conf.JournalOptions) -> None:
         self._options = options
         self._journal = journal_directory(options)
         self._owner: Owner | None = None
-        self._remote = remote_store(options, connections=6, start=self._take_over)
+        self._remote = WaitForOwner(options, connections=6, start=self._take_over)
         if options.dedicated_owner:
             wait_for_owner(self._journal)
         else:
             self._take_over()
 
-    capabilities = JournalStore.capabilities
-    pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.
+    def run(self, call: Call[T]) -> T:
+        if call.method is JournalOperations.reclaim_expired:
+            self._deliver_steps_of_dead_workers(now=call.kwargs["now"])
+        owner = self._owner
+        # An owner can stop by itself, for example when the disk is full or its writer process dies.
+        if owner is None or owner.stopped.is_set():
+            return self._remote.run(call)
+        return call.run_on(owner.storage)
 
-    def listener(self) -> Any:
-        """Return a notification listener that keeps working when the journal owner changes."""
-        return self._remote.listener()
-
-    def reclaim_expired(self, **arguments: Any) -> Any:
-        if self._current().find_expired(now=arguments["now"], limit=1):
-            deliver_outbox(self, self._options)  # The next run must find the dead worker's committed steps.
-        return self._current().reclaim_expired(**arguments)
+    def listener(self) -> Listener | None:
+        return self._remote.listener()  # Unlike a local listener, it keeps working when the owner changes.
 
     def close(self) -> None:
         """Close the connections and release ownership of the journal."""
@@ -363,18 +366,11 @@ class SupervisedStore:
         if self._owner is not None:
             self._owner.close()
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return getattr(self._current(), name)
-
-    def _current(self) -> JournalStore | RemoteStore:
-        """Return the local store, or the RPC client if this process is not the owner.
-
-        An owner can stop by itself, for example when the disk is full or its writer process dies.
-        """
-        owner = self._owner
-        return self._remote if owner is None or owner.stopped.is_set() else owner.storage
+    def _deliver_steps_of_dead_workers(self, *, now: datetime) -> None:
+        """Deliver the outbox if a job is about to be reclaimed. Its next run must find its committed steps."""
+        store = StoreClient(self)
+        if store.find_expired(now=now, limit=1):
+            deliver_outbox(store, self._options)
 
     def _take_over(self) -> None:
         if self._owner is not None:

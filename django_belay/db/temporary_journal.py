@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from threading import RLock
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from django.db import connections
 from django.db.models.signals import post_migrate
@@ -26,15 +26,18 @@ from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.db import temporary_directories
 from django_belay.db.journal import JournalClient
 from django_belay.db.outbox.steps import atomic_step
+from django_belay.db.store_client import Call, StoreClient
 from django_belay.deferred import list_pending_writes
 from django_belay.exceptions import ConfigurationError
-from django_belay.storage.base import Inserted
+from django_belay.storage.base import Inserted, Listener, Storage
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.store.store import JournalStore
+
+T = TypeVar("T")
 
 
 class _CopyingStore(JournalStore):
@@ -176,11 +179,14 @@ class _TemporaryJournal:
         self._index, self._store, self._directory = None, None, directory
 
 
-class _BorrowedStore:
-    """A proxy for the temporary store, for callers such as commands that close their storage."""
+class UseTemporary:
+    """Runs calls on the current test's store, for callers such as commands that close their storage."""
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(_journal.store(), name)
+    def run(self, call: Call[T]) -> T:
+        return call.run_on(_journal.store())
+
+    def listener(self) -> Listener | None:
+        return _journal.store().listener()
 
     def close(self) -> None:
         """Keep the store open for the rest of the test."""
@@ -205,8 +211,8 @@ def storage_for_client() -> JournalClient:
     return _TemporaryClient().catch_up()
 
 
-def storage_for_worker(**_: Any) -> Any:
-    return _BorrowedStore()
+def storage_for_worker(**_: Any) -> Storage:
+    return StoreClient(UseTemporary())
 
 
 def storage_for_supervisor() -> NoReturn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +16,12 @@ import pytest
 from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.db import journal, journal_connection
-from django_belay.db.journal_connection import OnDemandStore, SupervisedStore, journal_directory
+from django_belay.db.journal_connection import OpenPerCall, TakeOver, WaitForOwner, journal_directory
+from django_belay.db.store_client import StoreClient
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc import connector, maintenance
+from django_belay.storage.journal.store.store import JournalOperations
 from tests.crash.waiting import wait_until
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -30,19 +33,19 @@ def options(tmp_path: Path) -> conf.JournalOptions:
 
 
 @pytest.fixture
-def client(options: conf.JournalOptions) -> Iterator[OnDemandStore]:
-    with closing(OnDemandStore(options)) as client:
+def client(options: conf.JournalOptions) -> Iterator[StoreClient]:
+    with closing(StoreClient(OpenPerCall(options))) as client:
         yield client
 
 
-def test_client_owns_the_store_for_one_operation(client: OnDemandStore, options: conf.JournalOptions) -> None:
+def test_client_owns_the_store_for_one_operation(client: StoreClient, options: conf.JournalOptions) -> None:
     [inserted] = client.insert_jobs([NewJob(kind="k")], now=NOW)
     assert not journal_directory(options).is_locked()
     assert [job.id for job in client.list_jobs(JobFilter(), limit=9)] == [inserted.job_id]
 
 
 def test_client_takes_over_when_the_owner_exits_during_a_call(
-    client: OnDemandStore, options: conf.JournalOptions
+    client: StoreClient, options: conf.JournalOptions
 ) -> None:
     ids = [result.job_id for result in client.insert_jobs([NewJob(kind="k")], now=NOW)]
     journal_dir = journal_directory(options)
@@ -65,9 +68,9 @@ def test_client_takes_over_when_the_owner_exits_during_a_call(
 def test_supervisor_listener_reconnects_to_the_next_owner(
     options: conf.JournalOptions,
 ) -> None:
-    with closing(SupervisedStore(options)) as store, closing(store.listener()) as listener:
+    with closing(StoreClient(TakeOver(options))) as store, closing(store.listener()) as listener:
         assert listener.wait(5.0) is None  # None means that notifications may have been missed.
-        owner = store._owner
+        owner = store.policy._owner
         assert owner is not None
         owner._fail(OSError("the disk is gone"))
         assert owner.stopped.wait(10.0)
@@ -75,9 +78,7 @@ def test_supervisor_listener_reconnects_to_the_next_owner(
         assert None in (listener.wait(1.0) for _ in range(30))
 
 
-def test_client_does_not_recreate_a_missing_store(
-    client: OnDemandStore, options: conf.JournalOptions
-) -> None:
+def test_client_does_not_recreate_a_missing_store(client: StoreClient, options: conf.JournalOptions) -> None:
     client.insert_jobs([NewJob(kind="k")], now=NOW)
     directory = journal_directory(options).directory
     directory.rename(directory.with_name("elsewhere"))
@@ -90,8 +91,8 @@ def test_supervisor_does_not_recreate_a_missing_store(
     options: conf.JournalOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance, "_CHECK_INTERVAL_S", 0.01)
-    with closing(SupervisedStore(options)) as store:
-        owner = store._owner
+    with closing(StoreClient(TakeOver(options))) as store:
+        owner = store.policy._owner
         assert owner is not None
         journal_dir = journal_directory(options)
         journal_dir.directory.rename(journal_dir.directory.with_name("elsewhere"))
@@ -101,7 +102,7 @@ def test_supervisor_does_not_recreate_a_missing_store(
         assert not journal_dir.store.exists()
 
 
-def test_pinned_view_outlives_the_operation_that_created_it(client: OnDemandStore) -> None:
+def test_pinned_view_outlives_the_operation_that_created_it(client: StoreClient) -> None:
     [inserted] = client.insert_jobs([NewJob(kind="k")], now=NOW)
     view = client.pinned_to([client.get_job(inserted.job_id)])
     client.append_event(inserted.job_id, "later", now=NOW)
@@ -109,8 +110,8 @@ def test_pinned_view_outlives_the_operation_that_created_it(client: OnDemandStor
 
 
 def test_pinned_view_of_a_supervisor_outlives_its_owner(options: conf.JournalOptions) -> None:
-    with closing(SupervisedStore(options)) as store:
-        view, owner = store.pinned_to([]), store._owner
+    with closing(StoreClient(TakeOver(options))) as store:
+        view, owner = store.pinned_to([]), store.policy._owner
         owner._fail(OSError("the disk is gone"))
         assert owner.stopped.wait(10.0)
         [inserted] = store.insert_jobs([NewJob(kind="k")], now=NOW)
@@ -132,20 +133,26 @@ def test_only_the_dedicated_owner_opens_the_store(options, monkeypatch, caplog) 
     options = replace(options, auto_serve=True, dedicated_owner=True)
     journal_dir = journal_directory(options)
     with ThreadPoolExecutor(1) as pool:
-        starting = pool.submit(SupervisedStore, options)
+        starting = pool.submit(TakeOver, options)
         wait_until(lambda: "Waiting for the journal's dedicated owner" in caplog.text or starting.done())
         with journal_connection.try_serve(journal_dir, options):
-            supervised = starting.result()
-    for store in (supervised, OnDemandStore(options), journal_connection.remote_store(options)):
+            supervised = StoreClient(starting.result())
+    for store in (supervised, StoreClient(OpenPerCall(options)), StoreClient(WaitForOwner(options))):
         with closing(store), pytest.raises(Unavailable, match=r"Run 'manage\.py belay_journal serve'"):
             store.insert_jobs([NewJob(kind="k")], now=NOW)
 
 
 def test_call_waits_for_the_dedicated_owner(options) -> None:
     options = replace(options, dedicated_owner=True)
-    with closing(OnDemandStore(options)) as client, ThreadPoolExecutor(1) as pool:
+    with closing(StoreClient(OpenPerCall(options))) as client, ThreadPoolExecutor(1) as pool:
         call = pool.submit(client.insert_jobs, [NewJob(kind="k")], now=NOW)
         with pytest.raises(TimeoutError):
             call.result(0.1)
         with journal_connection.try_serve(journal_directory(options), options) as owner:
             assert owner.storage.get_job(call.result()[0].job_id).kind == "k"
+
+
+def test_every_operation_is_known_by_its_name() -> None:
+    """``Call`` finds an operation by the name of its function, which a decorator or an alias could change."""
+    for name, method in inspect.getmembers(JournalOperations, inspect.isfunction):
+        assert name.startswith("_") or method.__name__ == name

@@ -7,16 +7,17 @@ from contextlib import suppress
 from dataclasses import fields
 from datetime import datetime
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 from django_belay.contract.job import Event, Job, NewJob, RunStatus, Signal, Step
 from django_belay.contract.state import is_terminal
 from django_belay.db.outbox import table
 from django_belay.db.outbox.client import Outbox
+from django_belay.db.store_client import Call, Policy
 from django_belay.exceptions import JobNotFound, Unavailable
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER
-from django_belay.storage.base import MemberState
+from django_belay.storage.base import Listener, MemberState
 from django_belay.storage.base.writes import REVIVING_NAMES, Answer, Enqueue, Write
 from django_belay.storage.journal.index.reader import NotIndexed, read_records
 from django_belay.storage.journal.rpc.directory import JournalDirectory
@@ -27,23 +28,19 @@ from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
 T = TypeVar("T")
 
 
-class RequestStore:
-    """A web process's storage. An operation waits for an absent owner only if ``_Reads`` cannot answer it."""
+class ReadIndex:
+    """A web process's policy. A call goes to ``fallback``, which may wait, only if ``_Reads`` cannot answer it."""
 
-    def __init__(self, store: JournalOperations, outbox: Outbox) -> None:
-        self._store, self._outbox = store, outbox
+    def __init__(self, fallback: Policy, outbox: Outbox) -> None:
+        self._fallback, self._outbox = fallback, outbox
 
-    def pinned_to(self, jobs: Iterable[Job]) -> Self:
-        return self
-
-    def __getattr__(self, name: str) -> Any:
-        return partial(self._read, name) if hasattr(_Reads, name) else getattr(self._store, name)
-
-    def _read(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def run(self, call: Call[T]) -> T:
+        if call.method.__name__ not in vars(_Reads):
+            return self._fallback.run(call)
         outbox = self._outbox
         try:
-            with suppress(JobNotFound):  # The job may be in a row that the shared store will deliver.
-                return getattr(outbox.running_owner, name)(*args, **kwargs)
+            with suppress(JobNotFound):  # The job may be in a row that the fallback will deliver.
+                return call.run_on(outbox.running_owner)
         except Unavailable as error:
             # The index of a slow owner may be far behind.
             if isinstance(error.__cause__, TimeoutError):
@@ -51,12 +48,18 @@ class RequestStore:
             if chain := outbox.find_chain():
                 outbox.deliver_later()
                 with suppress(NotIndexed):
-                    return getattr(_Reads(outbox.journal, chain), name)(*args, **kwargs)
-        return getattr(self._store, name)(*args, **kwargs)
+                    return call.run_on(_Reads(outbox.journal, chain))
+        return self._fallback.run(call)
+
+    def listener(self) -> Listener | None:
+        return self._fallback.listener()
+
+    def close(self) -> None:
+        self._fallback.close()
 
 
-class _Reads:
-    """The operations of ``Storage`` that read a job or a workflow."""
+class _Reads(JournalOperations):
+    """The operations that read a job or a workflow. Only those that this class overrides may be called."""
 
     def __init__(self, journal: JournalDirectory, chain: table.Chain) -> None:
         self._journal, self._chain = journal, chain

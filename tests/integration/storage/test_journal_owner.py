@@ -19,7 +19,8 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_belay import client, conf
-from django_belay.db.journal_connection import SupervisedStore
+from django_belay.db.journal_connection import TakeOver
+from django_belay.db.store_client import StoreClient
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.journal.rpc import connector
 from tests.app import worker_jobs as jobs
@@ -92,7 +93,7 @@ def test_supervisor_takes_over_once_the_old_writer_process_exits(
     assert killed is not None
     journal = conf.get().journal
     assert journal is not None
-    supervised = SupervisedStore(journal)  # This connects to the existing owner.
+    supervised = StoreClient(TakeOver(journal))  # This connects to the existing owner.
     [writer] = psutil.Process(killed).children()
     writer.suspend()
     os.kill(killed, signal.SIGKILL)
