@@ -71,7 +71,7 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         durability=options.durability,
         validated_filesystem=options.validated_filesystem,
         profile=options.profile,
-        retention=config.retention,
+        retention=config.retention_policy,
         lease_ttl=timedelta(seconds=config.lease_ttl_s),
         idle_exit_s=idle_exit_s,
         index=start_index,

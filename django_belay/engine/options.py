@@ -20,6 +20,7 @@ from django_belay.contract.queue_opts import QueueOpts
 from django_belay.contract.state import State
 from django_belay.parsing.durations import Duration, as_delays
 from django_belay.parsing.settings import Section, setting
+from django_belay.records.retention import RetentionPolicy
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.context.sync_context import JobContext
@@ -163,6 +164,10 @@ class BaseSettings:
     @property
     def lease_ttl(self) -> timedelta:
         return timedelta(seconds=self.lease_ttl_s)
+
+    @property
+    def retention_policy(self) -> RetentionPolicy:
+        return RetentionPolicy(self.retention)
 
     @property
     def signal_ttl(self) -> timedelta:

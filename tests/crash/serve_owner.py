@@ -27,6 +27,7 @@ from typing import Any
 from unittest.mock import patch
 
 from django_belay.exceptions import JournalLocked
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
@@ -87,7 +88,7 @@ def compaction_options(config: dict[str, Any]) -> dict[str, Any]:
         return {}
     kept = timedelta(hours=config["compact"])
     return {
-        "retention": {"succeeded": kept, "failed": kept, "cancelled": kept},
+        "retention": RetentionPolicy({"succeeded": kept, "failed": kept, "cancelled": kept}),
         "policy": Policy(
             check_every_s=0.0, min_interval_s=0.0, min_bytes=1, growth=0.0, share=config.get("share", 1.0)
         ),

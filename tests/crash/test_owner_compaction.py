@@ -14,6 +14,7 @@ import pytest
 from django_belay.contract.job import JSON
 from django_belay.contract.state import State
 from django_belay.exceptions import JobNotFound
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep, Storage
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -57,7 +58,8 @@ def owner(journal_dir: JournalDirectory, clock: SimClock, monkeypatch: pytest.Mo
 
 def open_owner(journal_dir: JournalDirectory, clock: SimClock) -> Owner:
     options = OwnerOptions(
-        durability="write", validated_filesystem=True, retention=RETENTION, policy=EXPIRED, clock=clock.now,
+        durability="write", validated_filesystem=True, retention=RetentionPolicy(RETENTION), policy=EXPIRED,
+        clock=clock.now,
         segment_bytes=1 << 18,
     )  # fmt: skip
     return Owner.open(journal_dir, options, now=clock.now(), wait_s=5.0)

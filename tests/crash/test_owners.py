@@ -20,6 +20,7 @@ from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JournalLocked, StorageError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Ack, ClaimRound, Demand, JobFilter
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
@@ -264,7 +265,7 @@ def find_writer_pid(pid: int) -> int:
 def test_new_owner_prunes_expired_jobs_on_startup(tmp_path: Path) -> None:
     """Otherwise, a pruned job would hold its unique key again and make new jobs look like duplicates."""
     journal_dir = JournalDirectory(tmp_path / "belay")
-    options = replace(OPTIONS, retention={"succeeded": timedelta(days=1)})
+    options = replace(OPTIONS, retention=RetentionPolicy({"succeeded": timedelta(days=1)}))
     job = NewJob(kind="k", unique_key="one", unique_mode="always")
     with Owner.open(journal_dir, options, now=NOW) as owner:
         [old] = owner.storage.insert_jobs([job], now=NOW)

@@ -49,12 +49,9 @@ class Pruner:
         self.growing_lag = max(
             filter(None, (self._check_lag(one, now) for one in options.retention)), default=None
         )
-        # Prune succeeded jobs last, because they may be kept only for a failed job that is pruned first.
-        states: list[State] = sorted(options.retention, key=lambda state: state == "succeeded")
         self._pending = {
             f"{state} jobs": partial(storage.prune_jobs, {state: period}, now=now, limit=PRUNE_BATCH)
-            for state in states
-            if (period := options.retention[state]) is not None
+            for state, period in options.retention_policy.list_expiring()
         }
         self._pending |= {
             "signals": lambda: storage.prune_signals(older_than=now - options.signal_ttl, limit=PRUNE_BATCH),

@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
@@ -17,7 +17,6 @@ from typing import Any, NoReturn
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
-from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
@@ -26,6 +25,7 @@ from django_belay.management.output import PrintingCommand, add_format, printabl
 from django_belay.management.progress import ProgressBar
 from django_belay.parsing import ParseError, clean, parse_duration, parse_size
 from django_belay.records.reserved import REJECTED_SCOPE
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
@@ -40,8 +40,11 @@ from django_belay.storage.journal.format.errors import with_location
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.owner import get_longest_retention
-from django_belay.storage.journal.store.retention import prune_offline
+from django_belay.storage.journal.store.retention import (
+    from_manifest_period,
+    prune_offline,
+    to_manifest_period,
+)
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
@@ -163,14 +166,15 @@ class Command(PrintingCommand):
         release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
-            retention, by_state = _choose_retention(path, options["retention"], stored)
+            retention, policy = _choose_retention(path, options["retention"], stored)
             now_ms = _now_ms()
+            policy = policy or from_manifest_period(retention, now_ms=now_ms)
             report = compact(
                 journal,
                 now_ms=now_ms,
                 retention=retention,
                 offline=True,
-                pruner=prune_offline(journal, retention, now_ms=now_ms, by_state=by_state),
+                pruner=prune_offline(journal, policy, now_ms=now_ms),
                 throttle=self._compaction_progress(journal),
             )
         return {**asdict(report), "epoch_id": report.epoch_id.hex(), "retention": str(retention)}
@@ -466,19 +470,22 @@ def _get_read_budgets() -> ReadBudgets:
 
 def _choose_retention(
     path: str, requested: Retention | None, stored: Retention
-) -> tuple[Retention, Mapping[State, timedelta | None]]:
-    """Return the manifest's period and any periods by state. By default, delete no job before its owner would."""
+) -> tuple[Retention, RetentionPolicy | None]:
+    """Return the period for the new manifest, and the project's policy if it applies instead of that period.
+
+    By default, no job is deleted before its owner would delete it.
+    """
     try:
         config = conf.get()
     except ConfigurationError:
-        return requested or INFINITY, {}
+        return requested or INFINITY, None
     if requested or config.journal is None:
-        return requested or stored, {}
-    configured = get_longest_retention(config.retention)
+        return requested or stored, None
+    configured = to_manifest_period(config.retention_policy)
     if (stored.milliseconds or math.inf) > (configured.milliseconds or math.inf):
-        return stored, {}
+        return stored, None
     is_own = Path(path) == JournalDirectory(Path(config.journal.directory)).store
-    return configured, config.retention if is_own else {}
+    return configured, config.retention_policy if is_own else None
 
 
 def _absolute(path: str, name: str) -> str:

@@ -23,9 +23,10 @@ class MaintenanceStorage(Protocol):
     ) -> int:
         """Delete one batch of finished jobs past their retention period and return the number deleted.
 
-        Their steps and events are deleted too. Keep children of unfinished parents, members of unfinished
-        workflows, succeeded jobs needed to retry their parent or workflow, cancelled jobs that need or have a
-        cleanup job, and jobs whose uniqueness window is still open.
+        Their steps and events are deleted too. Keep the jobs for which ``records.retention.is_needed()`` is true.
+
+        Args:
+            retention: The periods of a ``RetentionPolicy``. The journal's wire format has them as a mapping.
         """
 
     @local

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
-from django_belay.contract.state import State, is_terminal
+from django_belay.contract.actions import Retry
+from django_belay.contract.state import INCOMPLETE, State
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.records import slices
 from django_belay.records.reserved import Lifetime, Place, select
+from django_belay.records.retention import RetentionPolicy, is_needed
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.utils.log import get_logger
 
@@ -21,6 +24,42 @@ SIGNALS_PER_PAGE = 500
 MAX_DELETE_FAILURES = 10
 
 logger = get_logger("django_belay.sweeper")
+
+
+@dataclass(slots=True)
+class _Candidate:
+    """An :class:`~django_belay.records.retention.ExpiredJob`, from a row of ``find_prunable.sql``."""
+
+    session: Session
+    id: int
+    state: State
+    finished_at: datetime
+    inserted_at: datetime
+    window_key: str | None
+    parent_state: State | None
+    has_cleanup: bool
+    has_continued: bool
+    is_first_of_several_links: bool
+    has_unfinished_workflow: bool
+    has_retriable_workflow: bool
+    has_shared_budget: bool
+    has_children: bool
+
+    @property
+    def has_unfinished_parent(self) -> bool:
+        return self.parent_state in INCOMPLETE
+
+    @property
+    def has_retriable_parent(self) -> bool:
+        return self.parent_state in Retry.states
+
+    @property
+    def has_unfinished_descendants(self) -> bool:
+        return self.has_children and bool(self.session.run("find_descendants", {"ids": [self.id]}))
+
+    @property
+    def window_ends_at(self) -> datetime | None:
+        return None if self.window_key is None else window_ends_at(self.window_key, self.inserted_at)
 
 
 class RetentionMixin(StoreMixin):
@@ -35,10 +74,8 @@ class RetentionMixin(StoreMixin):
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
     ) -> int:
         deleted = 0
-        # Prune succeeded jobs last, because they may be kept only for a failed job that is pruned first.
-        for state, kept_for in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
-            if kept_for is not None and is_terminal(state):
-                deleted += self._prune_state(state, before=now - kept_for, now=now, limit=limit - deleted)
+        for state, period in RetentionPolicy(retention).list_expiring():
+            deleted += self._prune_state(state, before=now - period, now=now, limit=limit - deleted)
         return deleted
 
     def get_prune_position(self, state: State) -> datetime | None:
@@ -80,23 +117,17 @@ class RetentionMixin(StoreMixin):
                 break
             after, after_id = self._prune_cursors.get(state, ("-infinity", 0))
             params = {"state": state, "before": before, "after": after, "after_id": after_id}
-            page = self.session.run("find_prunable", {**params, "limit": remaining})
-            ids = [
-                job_id
-                for job_id, _, inserted_at, window_key, is_needed, heads_tree in page
-                if not is_needed
-                and _is_window_closed(window_key, inserted_at, now)
-                # Unfinished descendants still charge its budget, or a tree cancellation reaches them through it.
-                and not (heads_tree and self.session.run("find_descendants", {"ids": [job_id]}))
-            ]
-            count, pending = _delete(self.session, ids, state, before=before)
+            rows = self.session.run("find_prunable", {**params, "limit": remaining})
+            page = [_Candidate(self.session, *row) for row in rows]
+            unneeded = [job.id for job in page if not is_needed(job, now=now)]
+            count, untried = _delete(self.session, unneeded, state, before=before)
             deleted += count
-            if pending:
-                page = page[: [row[0] for row in page].index(pending[0])]
-            elif len(page) < remaining:
+            if untried:  # The next page starts with them.
+                page = page[: [job.id for job in page].index(untried[0])]
+            elif len(page) < remaining:  # That was the last page, so the next scan starts over.
                 self._prune_cursors.pop(state, None)
                 break
-            self._prune_cursors[state] = (page[-1][1], page[-1][0])
+            self._prune_cursors[state] = (page[-1].finished_at, page[-1].id)
         return deleted
 
 
@@ -129,9 +160,3 @@ def _delete_batch(transaction: Transaction, ids: Sequence[int], state: State, be
     if locked:
         transaction.run("delete_jobs", {"ids": [job_id for (job_id,) in locked]})
     return len(locked)
-
-
-def _is_window_closed(window_key: str | None, inserted_at: datetime, now: datetime) -> bool:
-    """Return whether the job's uniqueness window has closed, or its key does not define a window."""
-    ends_at = None if window_key is None else window_ends_at(window_key, inserted_at)
-    return ends_at is None or ends_at <= now

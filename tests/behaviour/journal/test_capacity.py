@@ -13,6 +13,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import JournalFull
 from django_belay.problems import rules
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import CronRow, JobFilter, NewStep, Storage
 from django_belay.storage.journal.format.segment import HEADER_BYTES
 from django_belay.storage.journal.rpc import connection, maintenance
@@ -134,7 +135,7 @@ def test_automatic_compaction_frees_history_and_keeps_active_jobs(
         "profile": profile,
         "max_history_bytes": LIMIT,
         "segment_bytes": 4096,
-        "retention": {"succeeded": hour},
+        "retention": RetentionPolicy({"succeeded": hour}),
     }
     with serve(tmp_path, clock, **options) as store:
         *finished, active = fill(store, clock, priority)

@@ -22,6 +22,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.compensations import DECLARED
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import CronRow, NewStep
 from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.files.compaction import compact
@@ -248,7 +249,9 @@ def test_new_owner_prunes_jobs_that_took_two_sweeps(journal_store: JournalStore,
     ack_job(journal_store, clock, job, Failed(error={"error": "x"}))
     [cleanup] = add_running(journal_store, clock, unique_key=cancellation.abort_key, unique_mode="always")
     ack_job(journal_store, clock, cleanup)
-    journal_store.prune_on_startup({"failed": DAY, "succeeded": DAY}, now=clock.now() + 2 * DAY)
+    journal_store.prune_on_startup(
+        RetentionPolicy({"failed": DAY, "succeeded": DAY}), now=clock.now() + 2 * DAY
+    )
     assert store_rows(journal_store)["jobs"] == []
 
 

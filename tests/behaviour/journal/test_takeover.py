@@ -12,6 +12,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import StorageError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Applied, JobFilter
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
@@ -87,7 +88,7 @@ def test_pruned_members_do_not_join_a_workflow_that_reuses_the_id(
         ack_job(store, clock, claim(store, clock)[0])
         clock.advance(timedelta(days=2))
     with closing(own_journal()) as store:
-        store.prune_on_startup(retention, now=clock.now())
+        store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert [entry.job_id for entry in store.workflow_states("w")] == ids
 
 
@@ -120,7 +121,7 @@ def test_retry_does_not_restore_pruned_relatives(
                 run_compaction(store, clock, abort)
         assert store.retry(parent.id, now=clock.now()).state == "ready"
     with closing(own_journal()) as store:
-        store.prune_on_startup(retention, now=clock.now())
+        store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [parent.id]
         assert store.children(parent.id) == []
         assert [entry.job_id for entry in store.workflow_states("w")] == [parent.id]
@@ -150,6 +151,6 @@ def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
         run_compaction(store, clock, retry_parent)
         store.retry(member.id, now=clock.now())
     with closing(own_journal()) as store:
-        store.prune_on_startup(retention, now=clock.now())
+        store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert sorted(job.id for job in store.list_jobs(JobFilter(), limit=9)) == [parent.id, member.id]
         assert [entry.job_id for entry in store.workflow_states("w")] == [member.id]

@@ -14,6 +14,7 @@ import pytest
 
 from django_belay.contract.outcome import Retried
 from django_belay.contract.state import TERMINAL
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v1 import Inserted
@@ -122,7 +123,11 @@ def test_jobs_run_and_schedules_are_preserved(
         with serve(path, clock, profile=profile) as store:
             generation, _ = store.durable_sequence()
         with serve(
-            path, clock, profile=profile, policy=ALWAYS_COMPACT, retention=dict.fromkeys(TERMINAL, retention)
+            path,
+            clock,
+            profile=profile,
+            policy=ALWAYS_COMPACT,
+            retention=RetentionPolicy(dict.fromkeys(TERMINAL, retention)),
         ) as store:
             wait_until(lambda old=generation: store.durable_sequence()[0] != old)
         with serve(path, clock, profile=profile) as store:

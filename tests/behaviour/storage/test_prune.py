@@ -10,9 +10,11 @@ import pytest
 
 from django_belay.contract.actions import Retry
 from django_belay.contract.admission import Limits, Rate
-from django_belay.contract.outcome import Cancelled, Failed, Outcome
+from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
 from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
 from django_belay.testing.clock import SimClock
@@ -158,6 +160,32 @@ def test_dependencies_and_children_are_kept_while_retry_is_possible(
     clock.advance(5 * DAY)
     store.prune_jobs(retention, now=clock.now())
     assert store.list_jobs(JobFilter(), limit=9) == []
+
+
+@pytest.mark.parametrize(
+    ("columns", "result", "is_kept"),
+    [
+        ({}, None, False),
+        ({"budget_tokens": 9}, None, False),
+        ({"budget_tokens": 9, "meta": {SHARED_KEY: True}}, None, True),
+        ({"parent_id": 4711, "meta": {ANCESTORS_KEY: [4711]}}, None, True),
+        ({"unique_key": "actor", "unique_mode": "incomplete"}, CONTINUED, True),
+    ],
+    ids=["plain", "own budget", "shared budget", "ancestor's budget", "continued"],
+)
+def test_which_jobs_are_kept_for_unfinished_descendants(
+    store: Storage, clock: SimClock, columns: dict[str, Any], result: bytes | None, is_kept: bool
+) -> None:
+    """Each backend skips the search for descendants where it expects ``is_needed()`` not to ask for them."""
+    [job] = add_running(store, clock, queue="parents", **columns)
+    [child] = add_running(store, clock, parent_id=job.id)
+    [grandchild] = add_running(store, clock, parent_id=child.id)
+    ack_job(store, clock, child, Cancelled(reason=""))
+    ack_job(store, clock, job, Succeeded(result=result))
+    clock.advance(DAY)
+    assert prune(store, clock) == (0 if is_kept else 1)
+    ack_job(store, clock, grandchild)
+    assert prune(store, clock) == (1 if is_kept else 0)
 
 
 def test_job_with_window_key_is_kept_until_window_ends(store: Storage, clock: SimClock) -> None:

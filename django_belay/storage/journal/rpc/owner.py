@@ -7,21 +7,21 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final, Literal, Protocol, Self
 
-from django_belay.contract.state import State
 from django_belay.exceptions import JournalError, JournalFull
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import ReadBudgets
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
-from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
+from django_belay.storage.journal.store.retention import to_manifest_period
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
 from django_belay.utils.log import get_logger
@@ -32,7 +32,6 @@ from .server import Server
 
 logger = get_logger("django_belay.journal")
 
-_HOUR: Final = timedelta(hours=1)
 #: How long shutdown waits for a stalled disk.
 SHUTDOWN_TIMEOUT_S: Final = 10.0
 # How often the status file and the log report progress while the store is being opened.
@@ -53,8 +52,7 @@ class OwnerOptions:
 
     Attributes:
         segment_bytes: The size at which a segment is sealed and a new segment is started.
-        retention: How long finished jobs are kept, by state (``None`` means forever). Manifests
-            record the longest of these periods.
+        retention: How long finished jobs are kept. Manifests record the longest period.
         lease_ttl: How long workers have after a takeover to renew the leases of running jobs.
         idle_exit_s: :meth:`Owner.join_until_idle` returns after this long without clients. ``None`` disables
             the timeout.
@@ -70,7 +68,7 @@ class OwnerOptions:
     validated_filesystem: bool = False
     segment_bytes: int = ROTATION_TARGET_BYTES
     profile: Literal["belay", "strict"] = "belay"
-    retention: Mapping[State, timedelta | None] = field(default_factory=dict)
+    retention: RetentionPolicy = field(default_factory=RetentionPolicy)
     lease_ttl: timedelta = timedelta(seconds=30)
     idle_exit_s: float | None = None
     index: Callable[[JournalStore, Path], Closable] | None = None
@@ -82,20 +80,11 @@ class OwnerOptions:
     read_budgets: ReadBudgets = field(default_factory=ReadBudgets)
 
 
-def get_longest_retention(retention: Mapping[State, timedelta | None]) -> Retention:
-    """Return the longest retention period of any state, rounded up to whole hours."""
-    periods = list(retention.values())
-    if not periods or None in periods:
-        return INFINITY
-    max_period = max(period for period in periods if period is not None)
-    return Retention(unit="hours", amount=max(1, -(-max_period // _HOUR)))
-
-
 def ensure_store(journal_dir: JournalDirectory, options: OwnerOptions, *, now: datetime) -> None:
     """Create the store if it doesn't exist."""
     journal_dir.create_store(
         now_ms=floor_ms(now),
-        retention=get_longest_retention(options.retention),
+        retention=to_manifest_period(options.retention),
         durability=options.durability,
         validated_filesystem=options.validated_filesystem,
     )
@@ -207,7 +196,7 @@ class Owner:
         self._thread.start()
         self._maintenance = Maintenance(
             self.storage,
-            retention=get_longest_retention(self.options.retention),
+            retention=to_manifest_period(self.options.retention),
             policy=self.options.policy,
             check_ownership=self._check_ownership,
             on_failure=self._fail,

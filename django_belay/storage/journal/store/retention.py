@@ -1,6 +1,7 @@
 """Prune finished jobs that are past their retention period (§8.7).
 
-A pruned job is hidden immediately. Its records stay on disk until a compaction removes them.
+:mod:`django_belay.records.retention` decides which. A pruned job is hidden immediately, and its records stay on disk
+until a compaction removes them.
 """
 
 from __future__ import annotations
@@ -12,14 +13,15 @@ from functools import partial
 from itertools import islice
 
 from django_belay.contract.job import Job
-from django_belay.contract.state import TERMINAL, State, is_terminal
+from django_belay.contract.state import TERMINAL, State
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.records.cleanup import NEEDED, Cancellation
 from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import Inbox, get_first_id, has_continued
+from django_belay.records.retention import RetentionPolicy, is_needed
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal
-from django_belay.storage.journal.format.manifest import Retention
+from django_belay.storage.journal.format.manifest import INFINITY, Retention
 
 from .finished import FinishedJob
 from .inboxes import find_last_job
@@ -33,19 +35,14 @@ from .transaction import Transaction
 
 def prune_jobs(
     memory: Memory,
-    retention: Mapping[State, timedelta | None],
+    policy: RetentionPolicy,
     cursors: Mapping[State, PruneCursor],
     *,
     now: datetime,
     limit: int,
     workflow_times: dict[str, int] | None = None,
 ) -> int:
-    """Prune up to ``limit`` finished jobs that are past their retention period, and return the count.
-
-    A job is kept if its parent or workflow is unfinished, if it succeeded and a retry of its parent or of
-    another workflow member would need it, if it shares a budget with an unfinished descendant, if it needs
-    or has a cleanup job, or if its uniqueness window hasn't ended. A link that has continued is kept only for its
-    unfinished descendants or, if it is the first, for the later links.
+    """Prune up to ``limit`` finished jobs that have expired and are not needed, and return the count.
 
     Args:
         workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
@@ -55,49 +52,60 @@ def prune_jobs(
         jobs = memory.finished.oldest_first(state, since_ms=since_ms, until_ms=until_ms)
         return ((job.finished_at, job) for job in jobs)
 
-    def is_needed(period: timedelta, job: FinishedJob) -> bool:
-        is_id_reused = workflow_times is not None and _is_workflow_id_reused(
-            memory, job, job.finished_at + period // timedelta(milliseconds=1), workflow_times
-        )
-        return _is_needed(memory, job, now, is_id_reused=is_id_reused)
+    def must_keep(period: timedelta, job: FinishedJob) -> bool:
+        workflow_id = job.workflow_id
+        if workflow_id is not None and workflow_times is not None:
+            expired_at = job.finished_at + period // timedelta(milliseconds=1)
+            if _is_workflow_id_reused(memory, job, expired_at, workflow_times):
+                workflow_id = None
+        return is_needed(_Candidate(memory, job, workflow_id, now), now=now)
 
     pruned = 0
-    # Prune succeeded jobs last, because some are only kept for a failed job that is pruned first.
-    for state, period in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
-        if period is None or not is_terminal(state):
-            continue
-        jobs = cursors[state].find_unneeded(
-            partial(read, state, floor_ms(now - period)), partial(is_needed, period)
-        )
-        for job in islice(jobs, limit - pruned):
+    for state, period in policy.list_expiring():
+        read_expired = partial(read, state, floor_ms(now - period))
+        unneeded = cursors[state].find_unneeded(read_expired, partial(must_keep, period))
+        for job in islice(unneeded, limit - pruned):
             memory.prune(job)
             pruned += 1
     return pruned
 
 
-def prune_on_startup(memory: Memory, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
+def prune_on_startup(memory: Memory, policy: RetentionPolicy, *, now: datetime) -> None:
     """Prune the jobs that the previous owner had pruned, because pruning isn't persisted.
 
     If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
-    cursors = {state: PruneCursor(sys.maxsize) for state in retention}
-    while prune_jobs(memory, retention, cursors, now=now, limit=sys.maxsize, workflow_times={}):
+    cursors = {state: PruneCursor(sys.maxsize) for state, _ in policy.list_expiring()}
+    while prune_jobs(memory, policy, cursors, now=now, limit=sys.maxsize, workflow_times={}):
         pass  # Pruning a job can make another one prunable.
 
 
-def prune_offline(
-    journal: Journal, retention: Retention, *, now_ms: int, by_state: Mapping[State, timedelta | None]
-) -> Memory:
-    """Load an offline store and prune all jobs that are past their period in ``by_state``, or else ``retention``.
+def prune_offline(journal: Journal, policy: RetentionPolicy, *, now_ms: int) -> Memory:
+    """Load an offline store and prune it as a starting owner would.
 
     Pass the result to a compaction to remove those jobs along with their steps and events.
     """
     memory = Memory(journal, lease_ms=0, now_ms=now_ms)
-    milliseconds = retention.milliseconds
-    if milliseconds is not None and milliseconds <= now_ms:
-        by_state = by_state or dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds))
-    prune_on_startup(memory, by_state, now=to_datetime(now_ms))
+    prune_on_startup(memory, policy, now=to_datetime(now_ms))
     return memory
+
+
+def to_manifest_period(policy: RetentionPolicy) -> Retention:
+    """Return the one period that a manifest records for a policy: its longest, rounded up to whole hours."""
+    longest = policy.get_longest_period()
+    if longest is None:
+        return INFINITY
+    return Retention(unit="hours", amount=max(1, -(-longest // timedelta(hours=1))))
+
+
+def from_manifest_period(period: Retention, *, now_ms: int) -> RetentionPolicy:
+    """Return the policy that keeps the jobs of every state for a manifest's period."""
+    milliseconds = period.milliseconds
+    if (
+        milliseconds is None or milliseconds > now_ms
+    ):  # Nothing can have expired, and a timedelta may overflow.
+        return RetentionPolicy()
+    return RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds)))
 
 
 def _is_workflow_id_reused(
@@ -137,52 +145,78 @@ def find_cleanups(
             yield cancellation.abort_key, cancellation.abort_step not in steps
 
 
-def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused: bool) -> bool:
-    indexes, has_succeeded = memory.indexes, job.state == "succeeded"
-    if any(
-        is_due or indexes.find_retained_key(key) for key, is_due in find_cleanups(memory, job.id, job.state)
-    ):
-        return True
-    if has_succeeded and (link := _read_continued(memory, job)):
-        return _is_link_needed(memory, link, now)
-    if job.parent_id is not None:
-        if job.parent_id in indexes.open:
-            return True
-        if has_succeeded and memory.get_state(job.parent_id) in RETRIABLE:
-            return True
-    if indexes.open_children and _is_budget_in_use(memory, job):
-        return True
-    if job.workflow_id is not None and not is_id_reused:
-        if job.workflow_id in indexes.workflows:
-            return True
-        if has_succeeded and memory.finished.has_retriable_member(job.workflow_id):
-            return True
-    if job.unique_mode != "window" or job.unique_key is None:
+class _Candidate:
+    """An :class:`~django_belay.records.retention.ExpiredJob` that decodes the job's row only if it has to."""
+
+    __slots__ = ("_job", "_link", "_memory", "_now", "_workflow_id", "has_continued", "state")
+
+    def __init__(self, memory: Memory, job: FinishedJob, workflow_id: str | None, now: datetime) -> None:
+        self._memory = memory
+        self._job = job
+        self._workflow_id = workflow_id
+        self._now = now
+        self._link = _read_continued(memory, job) if job.state == "succeeded" else None
+        self.state = job.state
+        self.has_continued = self._link is not None
+
+    @property
+    def has_cleanup(self) -> bool:
+        for key, is_due in find_cleanups(self._memory, self._job.id, self.state):
+            if is_due or self._memory.indexes.find_retained_key(key):
+                return True
         return False
-    ends_at = window_ends_at(job.unique_key, to_datetime(memory.read(job.id, job.key)["inserted_at"]))
-    return ends_at is not None and ends_at > now
+
+    @property
+    def is_first_of_several_links(self) -> bool:
+        link = self._link
+        if link is None or get_first_id(link) != link.id:
+            return False
+        last = find_last_job(Transaction(self._memory, "read", self._now), Inbox.of(link))
+        return last is not None and last.id != link.id
+
+    @property
+    def has_unfinished_parent(self) -> bool:
+        return self._job.parent_id in self._memory.indexes.open
+
+    @property
+    def has_retriable_parent(self) -> bool:
+        parent_id = self._job.parent_id
+        return parent_id is not None and self._memory.get_state(parent_id) in RETRIABLE
+
+    @property
+    def has_unfinished_workflow(self) -> bool:
+        return self._workflow_id in self._memory.indexes.workflows
+
+    @property
+    def has_retriable_workflow(self) -> bool:
+        return self._workflow_id is not None and self._memory.finished.has_retriable_member(self._workflow_id)
+
+    @property
+    def has_shared_budget(self) -> bool:
+        indexes, job = self._memory.indexes, self._job
+        if not indexes.open_children or not indexes.list_children(job.id):
+            return False
+        return bool(get_child_meta(row_to_job(self._memory.read(job.id, job.key))))
+
+    @property
+    def has_unfinished_descendants(self) -> bool:
+        indexes = self._memory.indexes
+        return any(job_id in indexes.open for job_id in indexes.list_descendants(self._job.id))
+
+    @property
+    def window_ends_at(self) -> datetime | None:
+        job = self._job
+        if job.unique_mode != "window" or job.unique_key is None:
+            return None
+        return window_ends_at(job.unique_key, to_datetime(self._memory.read(job.id, job.key)["inserted_at"]))
 
 
 def _read_continued(memory: Memory, job: FinishedJob) -> Job | None:
-    """Return a succeeded row if it has continued. One whose address was never a key need not be read."""
-    indexes, address = memory.indexes, Inbox.of_id(job.id).address
-    if job.unique_mode != "incomplete" and not (
-        address in indexes.open_keys or any(indexes.finished.list_former_holders(address))
-    ):
-        return None
-    return link if has_continued(link := row_to_job(memory.read(job.id, job.key))) else None
-
-
-def _is_link_needed(memory: Memory, link: Job, now: datetime) -> bool:
-    if get_first_id(link) == link.id:
-        last = find_last_job(Transaction(memory, "read", now), Inbox.of(link))
-        if last is not None and last.id != link.id:
-            return True
-    return any(child_id in memory.indexes.open for child_id in memory.indexes.list_descendants(link.id))
-
-
-def _is_budget_in_use(memory: Memory, job: FinishedJob) -> bool:
-    indexes = memory.indexes
-    if not indexes.list_children(job.id) or not get_child_meta(row_to_job(memory.read(job.id, job.key))):
-        return False
-    return any(child_id in indexes.open for child_id in indexes.list_descendants(job.id))
+    """Return a succeeded job's row if it has continued."""
+    if job.unique_mode != "incomplete":
+        # The next link would have held the job's address as its key. If no job has, the row need not be read.
+        indexes, address = memory.indexes, Inbox.of_id(job.id).address
+        if address not in indexes.open_keys and not any(indexes.finished.list_former_holders(address)):
+            return None
+    row = row_to_job(memory.read(job.id, job.key))
+    return row if has_continued(row) else None

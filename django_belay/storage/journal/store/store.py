@@ -17,6 +17,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.reserved import REJECTED_SCOPE
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.marks import read
 from django_belay.storage.journal.files.journal import Journal
@@ -106,9 +107,8 @@ class JournalOperations(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
     ) -> int:
         with self.journal.lock:
-            return prune_jobs(
-                self.memory, retention, self.memory.sweep_index.job_cursors, now=now, limit=limit
-            )
+            cursors = self.memory.sweep_index.job_cursors
+            return prune_jobs(self.memory, RetentionPolicy(retention), cursors, now=now, limit=limit)
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Settle changed workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
@@ -193,10 +193,10 @@ class JournalStore(JournalOperations):
             generation, _ = self.durable_sequence()
             return generation != mark[0] or self.journal.durable_sequence >= mark[1]
 
-    def prune_on_startup(self, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
+    def prune_on_startup(self, policy: RetentionPolicy, *, now: datetime) -> None:
         """Repeat the previous owner's pruning, so that pruned jobs don't reappear and hold unique keys."""
         with self.journal.lock:
-            prune_on_startup(self.memory, retention, now=now)
+            prune_on_startup(self.memory, policy, now=now)
 
     def prune_responses(self, *, now: datetime) -> None:
         """Delete the stored responses of clients that have been idle for an hour."""

@@ -1,0 +1,118 @@
+"""When a finished job is deleted (§8.7). Both storage backends follow these rules.
+
+``RetentionPolicy`` says when a job expires, and ``is_needed()`` whether it must be kept anyway. A backend only looks up
+the facts of ``ExpiredJob``.
+
+For example, suppose that succeeded jobs are kept for a day and failed jobs for a week. A child succeeds on Monday, and
+its parent then fails. The child expires on Tuesday, but a retry of the parent would read its result, so it is needed.
+On the next Monday the parent expires and is deleted, and the same sweep then deletes the child.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Protocol
+
+from django_belay.contract.state import State, is_terminal
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionPolicy:
+    """How long finished jobs are kept. A state that is missing or has ``None`` is kept forever.
+
+    The journal does not record what it has pruned. The sweeper, a starting owner and an offline compaction must
+    therefore use the same policy, or a restart would bring back jobs or remove others.
+    """
+
+    periods: Mapping[State, timedelta | None] = field(default_factory=dict)
+
+    def list_expiring(self) -> list[tuple[State, timedelta]]:
+        """Return the states whose jobs expire, with their periods, in the order in which to prune them.
+
+        Succeeded jobs come last, because some are only needed by a failed or cancelled job that has expired too.
+        """
+        expiring = [
+            (state, period)
+            for state, period in self.periods.items()
+            if period is not None and is_terminal(state)
+        ]
+        return sorted(expiring, key=lambda item: item[0] == "succeeded")
+
+    def get_longest_period(self) -> timedelta | None:
+        """Return the longest of the periods, or ``None`` if one of them is unlimited or there are none."""
+        if None in self.periods.values():
+            return None
+        return max((period for _, period in self.list_expiring()), default=None)
+
+
+class ExpiredJob(Protocol):
+    """The facts about a job that is past its retention period. A backend may look each one up on demand."""
+
+    @property
+    def state(self) -> State: ...
+
+    @property
+    def has_cleanup(self) -> bool:
+        """Whether it has a cleanup job, or one is still to be enqueued."""
+
+    @property
+    def has_continued(self) -> bool:
+        """Whether it ended with ``continue_as_new()``, and so is an earlier link of a longer job."""
+
+    @property
+    def is_first_of_several_links(self) -> bool: ...
+
+    @property
+    def has_unfinished_parent(self) -> bool: ...
+
+    @property
+    def has_retriable_parent(self) -> bool:
+        """Whether its parent has failed or been cancelled."""
+
+    @property
+    def has_unfinished_workflow(self) -> bool: ...
+
+    @property
+    def has_retriable_workflow(self) -> bool:
+        """Whether a member of its workflow has failed or been cancelled."""
+
+    @property
+    def has_shared_budget(self) -> bool:
+        """Whether its descendants are charged to a shared budget. It may be false if none is unfinished."""
+
+    @property
+    def has_unfinished_descendants(self) -> bool: ...
+
+    @property
+    def window_ends_at(self) -> datetime | None:
+        """The end of its unique key's window, if it has one."""
+
+
+def is_needed(job: ExpiredJob, *, now: datetime) -> bool:
+    """Return whether a job must be kept although it is past its retention period."""
+    # The cleanup job reads the job's steps.
+    if job.has_cleanup:
+        return True
+
+    # A retried parent or workflow member reads the results of the jobs that succeeded.
+    is_read_by_retry = job.state == "succeeded"
+    if job.has_continued:
+        # The first link leads from the job's original ID to its last link. The parent reads only the last one.
+        if job.is_first_of_several_links:
+            return True
+    elif job.has_unfinished_parent or (is_read_by_retry and job.has_retriable_parent):
+        return True
+    if job.has_unfinished_workflow or (is_read_by_retry and job.has_retriable_workflow):
+        return True
+
+    # Deleting the job would free its unique key early.
+    window_ends_at = job.window_ends_at
+    if window_ends_at is not None and window_ends_at > now:
+        return True
+
+    # Descendants are charged through a job with a shared budget, and cancelled through a link. This comes last
+    # because it walks a tree. find_prunable.sql repeats the first condition, to skip the lookup for other jobs.
+    leads_to_descendants = job.has_continued or job.has_shared_budget
+    return leads_to_descendants and job.has_unfinished_descendants
