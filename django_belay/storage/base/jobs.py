@@ -182,8 +182,11 @@ class JobStorage(Protocol):
     def queue_stats(self, *, now: datetime) -> list[QueueStats]: ...
 
     @read()
-    def list_queue_kinds(self) -> list[tuple[str, str]]:
-        """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others."""
+    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
+        """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others.
+
+        Return ``None`` if the journal's owner runs a release that cannot list them.
+        """
 
     @write(repeatable=True)
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class MaintenanceStorage(Protocol):
-    """A repair's ``limit`` keeps the journal from blocking other requests. PostgreSQL repairs all that it finds."""
+    """A ``resettle_*()`` method may leave some of its repairs to the next call."""
 
     @write(repeatable=True)
     def prune_jobs(
@@ -43,11 +43,11 @@ class MaintenanceStorage(Protocol):
     def prune_nodes(self, *, older_than: datetime) -> int: ...
 
     @write(repeatable=True)
-    def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
+    def resettle_parents(self, *, now: datetime) -> int:
         """Wake parents that are still waiting although all their children finished. Return the count."""
 
     @write(repeatable=True)
-    def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
+    def resettle_signals(self, *, now: datetime) -> int:
         """Wake jobs that are still waiting although their signal exists. Return the count.
 
         This happens when a wake-up is lost, or when another SDK parks a job on a different scope or signals a job
@@ -55,7 +55,7 @@ class MaintenanceStorage(Protocol):
         """
 
     @write(repeatable=True)
-    def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
+    def resettle_workflows(self, *, now: datetime) -> int:
         """Release or cancel held workflow members according to their dependencies. Return the count."""
 
     @write(repeatable=True, wire_name="resettle_debounced")

@@ -55,7 +55,7 @@ class ReconcileMixin(SignalMixin):
             SWEEP_SCOPE, "last", {"id": self._last_sweep_id, "cursors": sweep.next_cursors}, now=now
         )
 
-    def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
+    def resettle_parents(self, *, now: datetime) -> int:
         def find(run: Run, ids: Sequence[int]) -> list[int]:
             return [job_id for (job_id,) in run("find_unblocked_parents", {"ids": list(ids)})]
 
@@ -73,7 +73,7 @@ class ReconcileMixin(SignalMixin):
         ids = sorted({job_id for batch in batches for job_id in find(self.session.run, batch)})
         return self._repair(ids, wake, create_wait_budget(self.session), action="wake parent job")
 
-    def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
+    def resettle_signals(self, *, now: datetime) -> int:
         def wake(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
             chosen = [intents[job_id] for job_id in ids]
             return len(
@@ -96,7 +96,7 @@ class ReconcileMixin(SignalMixin):
             woken += self._repair(list(intents), wake, next_wait_ms, action="deliver a pending signal to job")
         return woken
 
-    def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
+    def resettle_workflows(self, *, now: datetime) -> int:
         workflows = {
             workflow_id
             for ids in self.sweep.held_members()

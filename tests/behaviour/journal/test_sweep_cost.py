@@ -160,4 +160,4 @@ def test_older_owner_lists_no_kinds(remote_store, clock, monkeypatch):
     add(remote_store, clock)
     assert remote_store.list_queue_kinds() == [("default", "k")]
     monkeypatch.delitem(dispatcher.OPERATIONS, "list_queue_kinds")
-    assert remote_store.list_queue_kinds() == []
+    assert remote_store.list_queue_kinds() is None

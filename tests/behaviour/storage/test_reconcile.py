@@ -12,6 +12,7 @@ from django_belay.contract import envelope
 from django_belay.records.step_history import await_until_step
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import NewStep, Storage
+from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, get_states, make_awaiting
@@ -180,7 +181,7 @@ def test_malformed_dependencies_do_not_block_other_workflows(
     assert [job.state for job in store.workflow_jobs("b")] == ["succeeded", "ready"]
 
 
-def test_journal_respects_limit(journal_store: Storage, clock: SimClock) -> None:
+def test_journal_respects_limit(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
     ids = [add_parked(store, clock, "go") for _ in range(5)]
     for job_id in ids:

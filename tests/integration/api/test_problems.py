@@ -102,7 +102,7 @@ def test_kind_that_no_worker_of_its_queue_knows():
 
 def test_unknown_kind_is_found_if_an_older_owner_lists_no_kinds(monkeypatch):
     if conf.get().journal:
-        monkeypatch.setattr(type(storage()), "list_queue_kinds", lambda self: [])
+        monkeypatch.setattr(type(storage()), "list_queue_kinds", lambda self: None)
     storage().insert_jobs([NewJob(kind="shop.bill")], now=timezone.now() - timedelta(minutes=1))
     send_heartbeat(kinds=[])
     assert found() == {"unknown-kind:shop.bill": "warning"}

@@ -84,11 +84,11 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
 
-    def list_queue_kinds(self) -> list[tuple[str, str]]:
+    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
         try:
             return super().list_queue_kinds()
         except UnknownOperation:
-            return []  # The caller reads the inspection index instead.
+            return None  # The caller reads the inspection index instead.
 
     def find_last_job(self, inbox: Inbox) -> Job | None:
         try:

@@ -75,13 +75,16 @@ class Operation:
 
 
 def _find_declarations() -> Iterator[tuple[Callable[..., Any], Mark]]:
-    """Yield the public methods of the storage protocol, and the marked methods that only the journal has."""
+    """Yield the methods that the journal has marked, and the other public methods of the storage protocol.
+
+    The journal marks an operation that the protocol lacks, or to which it adds a parameter.
+    """
     for name, method in inspect.getmembers(JournalOperations, inspect.isfunction):
-        if hasattr(Storage, name) and not name.startswith("_"):
+        if mark := get_mark(method):
+            yield method, mark
+        elif hasattr(Storage, name) and not name.startswith("_"):
             declaration = getattr(Storage, name)
             yield declaration, get_mark(declaration) or write()
-        elif mark := get_mark(method):
-            yield method, mark
 
 
 def _build_operation(method: Callable[..., Any], mark: Mark) -> Operation:

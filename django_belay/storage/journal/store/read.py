@@ -191,7 +191,7 @@ class ReadOperations(Operations):
         ]
 
     @locked
-    def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]]:
+    def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]] | None:
         return sorted({(queue, kind) for queue, kind, _ in +txn.indexes.counts})
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:

@@ -16,6 +16,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
 from django_belay.records.reserved import STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep
+from django_belay.storage.base.marks import write
 
 from . import transitions
 from .inboxes import is_awaited
@@ -102,6 +103,7 @@ class SignalOperations(StepOperations):
             add_steps(txn, lease.job_id, [NewStep(name=step, value=b"true" if existed else b"false")])
         return existed
 
+    @write(repeatable=True)
     @atomic("resettle")
     def resettle_signals(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
         """Wake awaiting jobs whose signal has already arrived, and return the count (§8.4).
@@ -112,6 +114,7 @@ class SignalOperations(StepOperations):
         rows = txn.memory.sweep_index.take_next_waits()
         return _wake(txn, [row for row in rows if transitions.is_wait_over(txn, row)][:limit])
 
+    @write(repeatable=True)
     @atomic("resettle")
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
         candidates, finished = txn.memory.sweep_index.parents, list[Row]()

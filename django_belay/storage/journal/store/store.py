@@ -19,7 +19,7 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.records.reserved import REJECTED_SCOPE
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Capabilities, Listener, Storage
-from django_belay.storage.base.marks import read
+from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.files.journal import Journal
 
 from . import lines, responses, transitions
@@ -110,6 +110,7 @@ class JournalOperations(
             cursors = self.memory.sweep_index.job_cursors
             return prune_jobs(self.memory, RetentionPolicy(retention), cursors, now=now, limit=limit)
 
+    @write(repeatable=True)
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Settle changed workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
         with self.journal.lock:
