@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-from django_belay.storage.journal.files.failpoints import Step
+from django_belay.storage.journal.files.failpoints import FileOperation
 
 Variant: TypeAlias = Literal["kill", "cut", "torn", "zeros"]
 VARIANTS: tuple[Variant, ...] = ("kill", "cut", "torn", "zeros")
@@ -49,7 +49,7 @@ class Recorder:
     """Records file system operations, and optionally raises ``error`` at the failpoint with index ``at``."""
 
     def __init__(self, error: BaseException | None = None, at: int = -1) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[FileOperation] = []
         self.points: list[str] = []
         self._error = error
         self._at = at
@@ -59,7 +59,7 @@ class Recorder:
         if self._error is not None and len(self.points) - 1 == self._at:
             raise self._error
 
-    def after(self, step: Step) -> None:
+    def after(self, step: FileOperation) -> None:
         self.steps.append(step)
 
 
@@ -72,7 +72,7 @@ class Disk:
         # A directory that is renamed while open keeps reporting its original path.
         self._moved: dict[str, str] = {}
 
-    def feed(self, step: Step) -> None:
+    def feed(self, step: FileOperation) -> None:
         if not step.path.startswith(self.root):
             return
         parent, name = self._locate(step.path)

@@ -46,7 +46,7 @@ _MIGRATE_HINT = "Run 'manage.py belay_migrate' (or 'migrate') on this database."
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Step:
+class MigrationStep:
     """One migration step. ``index`` is the name of the index that ``script`` creates, if any."""
 
     title: str
@@ -129,7 +129,9 @@ def ddl(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITI
     return [script.rstrip().removesuffix(";") + ";" for script in scripts]
 
 
-def pending(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS) -> list[Step]:
+def pending(
+    connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS
+) -> list[MigrationStep]:
     """Return the unapplied migration steps in order, without changing the database."""
     steps = [*_pending_wire(connection), *_pending_local(connection)]
     for queue, partition in partitions.items():
@@ -140,16 +142,16 @@ def pending(connection: Connection, partitions: Mapping[str, Partition] = NO_PAR
     return steps
 
 
-def _pending_wire(connection: Connection) -> list[Step]:
+def _pending_wire(connection: Connection) -> list[MigrationStep]:
     version = _read_version(connection)
     scripts = _load_scripts("wire")
     steps = [
-        Step(title=f"wire migration {int(name[:4])} ({name[5:]})", script=text)
+        MigrationStep(title=f"wire migration {int(name[:4])} ({name[5:]})", script=text)
         for name, text in scripts.items()
         if name != "0000_meta" and int(name[:4]) > (version or 0)
     ]
     if version is None:
-        steps.insert(0, Step(title="table belay_meta", script=scripts["0000_meta"]))
+        steps.insert(0, MigrationStep(title="table belay_meta", script=scripts["0000_meta"]))
     return steps
 
 
@@ -166,19 +168,19 @@ def _read_version(connection: Connection) -> int | None:
     return int(version)
 
 
-def _pending_local(connection: Connection) -> list[Step]:
-    steps: list[Step] = []
+def _pending_local(connection: Connection) -> list[MigrationStep]:
+    steps: list[MigrationStep] = []
     for name, text in _load_scripts("local").items():
         if name == "tables":
             missing = [table for table in LOCAL_TABLES if not _exists(connection, table)]
             if missing:
-                steps.append(Step(title=f"own tables {', '.join(missing)}", script=text))
+                steps.append(MigrationStep(title=f"own tables {', '.join(missing)}", script=text))
         elif name.startswith("table_"):
             if not _exists(connection, table := name.removeprefix("table_")):
-                steps.append(Step(title=f"own table {table}", script=text))
+                steps.append(MigrationStep(title=f"own table {table}", script=text))
         elif name.startswith("storage_"):
             if not _has_options(connection, table := name.removeprefix("storage_"), text):
-                steps.append(Step(title=f"storage parameters of {table}", script=text))
+                steps.append(MigrationStep(title=f"storage parameters of {table}", script=text))
         else:
             steps += _pending_index(connection, name, text)
     return steps
@@ -190,16 +192,20 @@ LOCAL_TABLES: Final = (
 )  # fmt: skip
 
 
-def _pending_index(connection: Connection, name: str, text: str, note: str = "") -> list[Step]:
+def _pending_index(connection: Connection, name: str, text: str, note: str = "") -> list[MigrationStep]:
     query = (
         "SELECT (SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(%(name)s::text))"
     )
     (is_valid,) = _fetch_one(connection, query, name=name)
     if is_valid is None:
-        return [Step(title=f"own index {name}{note}", script=text, index=name)]
+        return [MigrationStep(title=f"own index {name}{note}", script=text, index=name)]
     if is_valid:
         return []
-    return [Step(title=f"own index {name}{note} (invalid: again)", script=text, index=name, is_invalid=True)]
+    return [
+        MigrationStep(
+            title=f"own index {name}{note} (invalid: again)", script=text, index=name, is_invalid=True
+        )
+    ]
 
 
 def _has_options(connection: Connection, table: str, text: str) -> bool:
@@ -210,7 +216,7 @@ def _has_options(connection: Connection, table: str, text: str) -> bool:
     return wanted <= set(options or ())
 
 
-def _apply(connection: Connection, step: Step, source: ConnectionSource) -> None:
+def _apply(connection: Connection, step: MigrationStep, source: ConnectionSource) -> None:
     if step.index is not None and _needs_concurrent_build(connection, step):
         _build_concurrently(connection, step, source)
         return
@@ -223,7 +229,7 @@ def _apply(connection: Connection, step: Step, source: ConnectionSource) -> None
         connection.execute(step.script, prepare=False)
 
 
-def _needs_concurrent_build(connection: Connection, step: Step) -> bool:
+def _needs_concurrent_build(connection: Connection, step: MigrationStep) -> bool:
     """Return whether a plain build would block writers, because it reads rows or first drops an index."""
     table = _INDEX_TABLE.search(step.script)[1]  # type: ignore[index]
     (has_rows,) = _fetch_one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
@@ -237,7 +243,7 @@ def _needs_concurrent_build(connection: Connection, step: Step) -> bool:
     return False
 
 
-def _build_concurrently(connection: Connection, step: Step, source: ConnectionSource) -> None:
+def _build_concurrently(connection: Connection, step: MigrationStep, source: ConnectionSource) -> None:
     has_pooler = is_pooled(connection)
 
     def execute(statement: str) -> None:

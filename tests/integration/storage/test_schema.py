@@ -287,7 +287,7 @@ def test_no_session_lock_is_taken_behind_a_pooler(
     monkeypatch.setattr(schema, "is_pooled", lambda connection: True)
     taken: list[Any] = []
 
-    def record_locks(migrating: Connection, step: schema.Step, source: object) -> None:
+    def record_locks(migrating: Connection, step: schema.MigrationStep, source: object) -> None:
         taken.extend(
             migrating.execute(
                 "SELECT pid = pg_backend_pid() FROM pg_locks WHERE locktype = 'advisory' AND granted"

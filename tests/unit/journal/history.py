@@ -24,7 +24,7 @@ from django_belay.storage.journal.format.event_v2 import (
 )
 from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.payloads import Payload
-from django_belay.storage.journal.format.snapshot import Job
+from django_belay.storage.journal.format.snapshot import CoreJob
 from django_belay.storage.journal.state.retry import delay_ms, jitter_ms
 from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState
@@ -96,7 +96,7 @@ class History:
             availability_order=None if is_delayed else state.next_order,
         )
 
-    def _event(self, job: Job, state: StoreState) -> JobEvent | ResultRecorded | None:
+    def _event(self, job: CoreJob, state: StoreState) -> JobEvent | ResultRecorded | None:
         common = {"job_id": job.job_id, "expected_revision": job.revision}
         if job.state == "completed":
             if job.job_id in state.results:
@@ -128,7 +128,7 @@ class History:
         at = max(self.now, job.eligible_at)
         return Available(at=at, due_at=job.eligible_at, availability_order=state.next_order, **common)  # type: ignore[arg-type]
 
-    def _finish(self, job: Job) -> Finished:
+    def _finish(self, job: CoreJob) -> Finished:
         assert job.execution is not None
         common = {
             "job_id": job.job_id, "expected_revision": job.revision, "at": self.now,

@@ -161,7 +161,7 @@ class FullDisk:
         if name == self.point:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    def after(self, step: failpoints.Step) -> None:
+    def after(self, step: failpoints.FileOperation) -> None:
         return
 
 

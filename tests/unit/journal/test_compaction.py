@@ -21,7 +21,7 @@ from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Retried, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
-from django_belay.storage.journal.format.snapshot import TERMINAL, Job
+from django_belay.storage.journal.format.snapshot import TERMINAL, CoreJob
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .expiry import compact_by_age
@@ -121,7 +121,7 @@ def test_only_finished_jobs_past_their_retention_expire(root: str) -> None:
     assert set(reread(root)["jobs"]) == expected  # type: ignore[call-overload]
 
 
-def is_expired(job: Job | None, cut: int) -> bool:
+def is_expired(job: CoreJob | None, cut: int) -> bool:
     return job is not None and job.state in TERMINAL and (job.terminal_at or 0) <= cut
 
 

@@ -27,7 +27,7 @@ from django_belay.storage.journal.format.extension import (
 from django_belay.storage.journal.format.limits import READ_LIMITS, ValueLimits
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
 from django_belay.storage.journal.format.payloads import decode_payload, encode_payload
-from django_belay.storage.journal.format.snapshot import Job, decode_snapshot, encode_snapshot
+from django_belay.storage.journal.format.snapshot import CoreJob, decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import encode_value
 from django_belay.storage.journal.state.store_state import StoreState
 
@@ -62,7 +62,7 @@ def test_fast_and_full_decoding_agree_on_mutations_and_snapshots(seed: int) -> N
                 decode_mutation, changed, NO_FAST_PATH
             )
     for job in state.jobs.values():
-        assert isinstance(job, Job)
+        assert isinstance(job, CoreJob)
         payload = encode_snapshot(job)
         assert decode_snapshot(payload) == decode_snapshot(payload, NO_FAST_PATH) == job
         for _ in range(12):

@@ -21,7 +21,7 @@ from django_belay.storage.journal.format.event_v2 import (
     ResultRecorded,
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows, encode_body
-from django_belay.storage.journal.format.snapshot import Job, check_job
+from django_belay.storage.journal.format.snapshot import CoreJob, check_job
 from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
 from django_belay.storage.journal.state.transition import insert, transition
@@ -83,7 +83,7 @@ def get_row(state: StoreState) -> dict[str, Any]:
     return entry.row
 
 
-def job(state: StoreState) -> Job:
+def job(state: StoreState) -> CoreJob:
     entry = state.find_job(JOB)
     assert entry is not None
     return entry
@@ -346,7 +346,7 @@ def base(*items: Any) -> StoreState:
     return state
 
 
-def make_snapshot(number: int, order: int | None = None) -> Job:
+def make_snapshot(number: int, order: int | None = None) -> CoreJob:
     template = job(build_state(inserted()))
     return replace(template, job_id=number.to_bytes(16), availability_order=order or number)
 

@@ -17,7 +17,7 @@ Action = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class FileOperation:
     """A completed file system operation. ``path`` and ``target`` are absolute."""
 
     action: Action
@@ -34,7 +34,7 @@ class Watcher(Protocol):
     def before(self, name: str) -> None:
         """Run before the named operation. Raise an exception to prevent it."""
 
-    def after(self, step: Step) -> None:
+    def after(self, step: FileOperation) -> None:
         """Run after a successful operation."""
 
 
@@ -48,7 +48,7 @@ def step(action: Action, point: str, path: str, **details: Any) -> Iterator[None
         _watcher.before(point)
     yield
     if _watcher is not None:
-        _watcher.after(Step(action=action, point=point, path=path, **details))
+        _watcher.after(FileOperation(action=action, point=point, path=path, **details))
 
 
 @contextmanager

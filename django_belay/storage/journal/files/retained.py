@@ -15,7 +15,7 @@ from django_belay.storage.journal.format.extension import Row, TableRows, encode
 from django_belay.storage.journal.format.limits import STORED_LIMITS
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.payloads import encode_payload
-from django_belay.storage.journal.format.snapshot import TERMINAL, Job
+from django_belay.storage.journal.format.snapshot import TERMINAL, CoreJob
 from django_belay.storage.journal.state.histories import get_prefix
 from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState, UndoLog
@@ -60,7 +60,7 @@ class Selection:
 
     def get_revision(self, job_id: bytes) -> int:
         """Return the revision of a core job in the new base, or 0 if the job is not in it."""
-        job: Job | None = self.state.entry_at(self.log, "jobs", job_id)
+        job: CoreJob | None = self.state.entry_at(self.log, "jobs", job_id)
         return 0 if job is None or job_id in self.state.expired else job.revision
 
     def drop_expired(self) -> Iterator[None]:

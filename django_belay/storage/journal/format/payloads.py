@@ -13,11 +13,11 @@ from .event_v2 import EventV2, decode_event_v2, encode_event_v2
 from .extension import Extension, decode_extension, encode_extension
 from .limits import READ_LIMITS, ValueLimits
 from .mutation import decode_mutation, encode_mutation
-from .snapshot import Job, decode_snapshot, encode_snapshot
+from .snapshot import CoreJob, decode_snapshot, encode_snapshot
 from .validators import ID_BYTES
 
 Section: TypeAlias = Literal["base", "tail"]
-Payload: TypeAlias = Job | JobEvent | EventV2 | Extension
+Payload: TypeAlias = CoreJob | JobEvent | EventV2 | Extension
 
 BASE_PAIRS: Final = frozenset({(7, 1), *((kind, 2) for kind in event_v2.CLASSES), (129, 1), (130, 1)})
 TAIL_PAIRS: Final = frozenset(
@@ -59,7 +59,7 @@ def encode_payload(item: Payload) -> tuple[int, int, bytes]:
     kind = type(item)
     if kind in _MUTATIONS:
         return 8, 1, encode_mutation(item)  # type: ignore[arg-type]
-    if kind is Job:
+    if kind is CoreJob:
         return 7, 1, encode_snapshot(item)  # type: ignore[arg-type]
     if kind in _EXTENSIONS:
         return item.record_type, 1, encode_extension(item)  # type: ignore[union-attr, arg-type]

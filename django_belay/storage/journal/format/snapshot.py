@@ -49,7 +49,7 @@ _FIELDS_BY_STATE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
 # Treat instances as immutable. The class is not frozen because every job event creates an instance,
 # and freezing raises that cost from 0.7 to 2.6 microseconds. Callers rely on the order of the fields.
 @dataclass(slots=True)
-class Job:
+class CoreJob:
     """A core job (a job that needs no extension records). Timestamps are Unix time in milliseconds."""
 
     job_id: bytes
@@ -68,19 +68,19 @@ class Job:
     terminal_at: int | None
     availability_order: int | None
 
-    def next_revision(self, state: JobState) -> Job:
+    def next_revision(self, state: JobState) -> CoreJob:
         """Return a copy in a new state, without the fields that only apply to the previous state."""
-        return Job(
+        return CoreJob(
             self.job_id, self.revision + 1, self.cycle, None, state, self.attempt, self.next_attempt,
             self.definition, self.diagnostic, None, self.inserted_at, self.attempted_at, None, None, None,
         )  # fmt: skip
 
 
 #: The fields that follow the fixed prefix.
-KEYS: Final = frozenset(Job.__annotations__) - {"job_id", "revision", "cycle", "execution"}
+KEYS: Final = frozenset(CoreJob.__annotations__) - {"job_id", "revision", "cycle", "execution"}
 
 
-def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
+def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> CoreJob:
     size = len(payload)
     if size > MAX_PAYLOAD_BYTES:
         raise journal_error("invalid_payload", "payload_too_large", size)
@@ -111,7 +111,7 @@ def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
     return _from_map(value, job_id, revision, cycle, execution)
 
 
-def encode_snapshot(job: Job) -> bytes:
+def encode_snapshot(job: CoreJob) -> bytes:
     check_job(job)
     prefix = PREFIX.pack(job.job_id, job.revision, job.cycle, job.execution is not None)
     token = b"" if job.execution is None else _U64.pack(job.execution)
@@ -131,7 +131,7 @@ def encode_snapshot(job: Job) -> bytes:
     return payload
 
 
-def check_job(job: Job) -> None:
+def check_job(job: CoreJob) -> None:
     """Check that a job's fields are valid and consistent with its state."""
     if job.state not in STATES:
         raise _field_error("snapshot_state", state=job.state)
@@ -158,7 +158,7 @@ def _field_error(code: str, **values: object) -> Exception:
     )
 
 
-def _check_counters(job: Job) -> None:
+def _check_counters(job: CoreJob) -> None:
     if not (is_seq(job.revision) and is_seq(job.cycle) and job.cycle <= job.revision):
         raise _field_error("revision", revision=job.revision, cycle=job.cycle)
     max_attempts = job.definition.max_attempts
@@ -169,7 +169,7 @@ def _check_counters(job: Job) -> None:
         raise _field_error("next_attempt", next_attempt=next_attempt, max_attempts=max_attempts)
 
 
-def _check_times(job: Job) -> None:
+def _check_times(job: CoreJob) -> None:
     if not (
         is_time(job.inserted_at)
         and is_optional_time(job.eligible_at)
@@ -180,7 +180,7 @@ def _check_times(job: Job) -> None:
         raise journal_error("invalid_payload", "timestamp")
 
 
-def _check_terminal(job: Job) -> None:
+def _check_terminal(job: CoreJob) -> None:
     if job.state == "completed":
         is_valid = job.terminal_at is not None and job.terminal_at == job.completed_at
     elif job.state in TERMINAL:
@@ -191,7 +191,7 @@ def _check_terminal(job: Job) -> None:
         raise _field_error("terminal_at", terminal_at=job.terminal_at, state=job.state)
 
 
-def _fields_match_state(job: Job) -> bool:
+def _fields_match_state(job: CoreJob) -> bool:
     present = (
         job.next_attempt is not None,
         job.eligible_at is not None,
@@ -217,7 +217,7 @@ def _fields_match_state(job: Job) -> bool:
 
 def _from_map(
     value: dict[str, Value], job_id: bytes, revision: int, cycle: int, execution: int | None
-) -> Job:
+) -> CoreJob:
     state = value["state"]
     if type(state) is not str or state not in STATES:
         raise _field_error("snapshot_state", state=state)
@@ -228,7 +228,7 @@ def _from_map(
     if definition is None:
         raise journal_error("invalid_payload", "definition")
     fields = {key: value[key] for key in KEYS - {"definition", "diagnostic", "state"}}
-    job = Job(
+    job = CoreJob(
         job_id=job_id, revision=revision, cycle=cycle, execution=execution, definition=definition,
         diagnostic=parse_diagnostic(value["diagnostic"]), state=state,
         **fields,  # type: ignore[arg-type]  # Validated by check_job().
@@ -273,7 +273,7 @@ class _NoMatch(Exception):
     """Raised when a payload does not match the fast path and needs the full decoder."""
 
 
-def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, cycle: int) -> Job | None:
+def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, cycle: int) -> CoreJob | None:
     """Decode the most common snapshot, a job that succeeded on its first attempt, or return None."""
     head = _COMPLETED_HEAD.match(payload, start)
     end = len(payload) - _COMPLETED_TAIL.size
@@ -287,7 +287,7 @@ def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, c
         return None
     if terminal != completed or max(attempted, completed, inserted) > MAX_TIME:
         return None
-    return Job(
+    return CoreJob(
         job_id, revision, cycle, None, "completed", attempt, None, definition, None, None, inserted,
         attempted, completed, terminal, None,
     )  # fmt: skip
@@ -295,7 +295,7 @@ def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, c
 
 def _match_fields(
     payload: bytes, start: int, job_id: bytes, revision: int, cycle: int, execution: int | None
-) -> Job:
+) -> CoreJob:
     """Decode and validate a job on the fast path. Raise ``_NoMatch`` if the full decoder is needed."""
     attempt, offset = _match_number(payload, start, _K_ATTEMPT[:-1])
     attempted, offset = _match_number(payload, offset, _K_ATTEMPTED)
@@ -317,7 +317,7 @@ def _match_fields(
     terminal, offset = _match_number(payload, offset, _K_TERMINAL)
     if offset != len(payload) or attempt is None or inserted is None:
         raise _NoMatch
-    job = Job(
+    job = CoreJob(
         job_id, revision, cycle, execution, state, attempt, next_attempt, definition, diagnostic, eligible,
         inserted, attempted, completed, terminal, order,
     )  # fmt: skip

@@ -16,7 +16,7 @@ from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_
 from django_belay.storage.journal.format.extension import TABLES, Frame, Operation, Row, TableRows
 from django_belay.storage.journal.format.limits import STORED_LIMITS
 from django_belay.storage.journal.format.payloads import Payload
-from django_belay.storage.journal.format.snapshot import Job
+from django_belay.storage.journal.format.snapshot import CoreJob
 
 from . import rows
 from .histories import HistoryTable
@@ -92,9 +92,9 @@ class StoreState:
             if table.loaded:
                 table.unload(f"{number}/")
 
-    def find_job(self, job_id: bytes) -> Job | None:
+    def find_job(self, job_id: bytes) -> CoreJob | None:
         """Return a core job, or ``None`` if there is none."""
-        job: Job | None = self.jobs.get(job_id)
+        job: CoreJob | None = self.jobs.get(job_id)
         return job
 
     def find_row(self, job_id: bytes) -> rows.ExtendedJob | None:
@@ -122,7 +122,7 @@ class StoreState:
 
     def apply_base(self, item: Payload, payload: bytes | None = None, sequence: int = 0) -> None:
         """Apply a record from the base, the snapshot written by the last compaction."""
-        if isinstance(item, Job):
+        if isinstance(item, CoreJob):
             self._restore_job(item)
         elif isinstance(item, ResultRecorded):
             self._restore_result(item, payload)
@@ -142,7 +142,7 @@ class StoreState:
         self._last_keys.clear()
         self._completed.clear()
 
-    def _restore_job(self, job: Job) -> None:
+    def _restore_job(self, job: CoreJob) -> None:
         self._check_ascending("jobs", job.job_id)
         if self.extended.get(job.job_id):
             raise journal_error("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
@@ -279,7 +279,7 @@ class StoreState:
         if order is not None:
             self.next_order += 1
 
-    def _put_job(self, job: Job) -> None:
+    def _put_job(self, job: CoreJob) -> None:
         if self._undo_logs:
             self._put("jobs", job.job_id, job)
         else:  # A shortcut for recovery, which stores each job several times.
@@ -289,8 +289,8 @@ class StoreState:
         if order != self.next_order:
             raise journal_error("consumer_rejected", "availability_order_conflict", self.next_order, order)
 
-    def _get_job(self, job_id: bytes) -> Job:
-        job: Job | None = self.jobs.get(job_id)
+    def _get_job(self, job_id: bytes) -> CoreJob:
+        job: CoreJob | None = self.jobs.get(job_id)
         if job is None:
             raise journal_error("consumer_rejected", "missing_job", job_id.hex())
         return job
@@ -403,7 +403,7 @@ class StoreState:
             table[key] = value
 
 
-def _check_expected_revision(job: Job, expected: int) -> None:
+def _check_expected_revision(job: CoreJob, expected: int) -> None:
     if expected != job.revision:
         raise journal_error(
             "consumer_rejected", "revision_conflict", job.job_id.hex(), expected, job.revision

@@ -11,12 +11,12 @@ import orjson
 
 from django_belay.contract.state import TERMINAL, State
 from django_belay.storage.journal.format.definition import JobDefinition
-from django_belay.storage.journal.format.snapshot import Job, JobState
+from django_belay.storage.journal.format.snapshot import CoreJob, JobState
 
 from .projection import PAGE, Projection, Table
 from .rows import ExtendedJob
 
-J = TypeVar("J", Job, ExtendedJob)
+J = TypeVar("J", CoreJob, ExtendedJob)
 
 #: The state in which a core job is stored in the projection.
 FINISHED_STATES: Final[dict[JobState, State]] = {
@@ -99,7 +99,7 @@ class SignalTable(Table[str, dict[str, Any]]):
             after = rows[-1]
 
 
-def make_core_jobs(projection: Projection) -> JobTable[Job]:
+def make_core_jobs(projection: Projection) -> JobTable[CoreJob]:
     return JobTable(projection, "jobs", "put_core_job", _encode_core_job, _decode_core_job)
 
 
@@ -111,7 +111,7 @@ def make_byte_table(projection: Projection, name: str) -> Table[Any, bytes]:
     return Table(projection, name, "put_row", lambda body: (0, body), lambda key, body: body)
 
 
-def _encode_core_job(job: Job) -> tuple[Any, ...]:
+def _encode_core_job(job: CoreJob) -> tuple[Any, ...]:
     definition = job.definition
     fields = (
         job.revision, job.cycle, job.state, job.attempt, job.diagnostic, job.inserted_at, job.attempted_at,
@@ -122,12 +122,12 @@ def _encode_core_job(job: Job) -> tuple[Any, ...]:
     return job.terminal_at, FINISHED_STATES[job.state], definition.queue_key, _to_column(job.revision), body
 
 
-def _decode_core_job(key: bytes, body: bytes) -> Job:
+def _decode_core_job(key: bytes, body: bytes) -> CoreJob:
     fields, _, encoded = body.partition(b"\n")
     revision, cycle, state, attempt, diagnostic, *rest = orjson.loads(fields)
     inserted_at, attempted_at, completed_at, terminal_at, *options = rest
     definition = JobDefinition(encoded, *options)
-    return Job(
+    return CoreJob(
         key, revision, cycle, None, state, attempt, None, definition, diagnostic, None, inserted_at,
         attempted_at, completed_at, terminal_at, None,
     )  # fmt: skip

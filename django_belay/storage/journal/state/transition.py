@@ -20,22 +20,22 @@ from django_belay.storage.journal.format.event_v1 import (
     Started,
 )
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.snapshot import Job, JobState
+from django_belay.storage.journal.format.snapshot import CoreJob, JobState
 
 from .retry import due_window
 
 
-def insert(event: Inserted) -> Job:
+def insert(event: Inserted) -> CoreJob:
     """Return the new job created by an insert event."""
     state: JobState = "available" if event.eligible_at <= event.at else "scheduled"
     # Keyword arguments would make recovery measurably slower.
-    return Job(
+    return CoreJob(
         event.job_id, 1, 1, None, state, 0, 1, event.definition, None, event.eligible_at, event.at, None, None,
         None, event.availability_order,
     )  # fmt: skip
 
 
-def check_revision(job: Job, event: JobEvent) -> None:
+def check_revision(job: CoreJob, event: JobEvent) -> None:
     """Reject an event if it expects a different job revision or the revision counter is exhausted."""
     if job.revision >= MAX_U64:
         raise journal_error("consumer_rejected", "logical_revision_exhausted", job.job_id.hex())
@@ -45,7 +45,7 @@ def check_revision(job: Job, event: JobEvent) -> None:
         )
 
 
-def transition(job: Job, event: JobEvent) -> Job:
+def transition(job: CoreJob, event: JobEvent) -> CoreJob:
     """Return the job updated by an event. The caller must check the revision and availability order."""
     kind = type(event)
     if kind is Started:
@@ -61,7 +61,7 @@ def transition(job: Job, event: JobEvent) -> Job:
     raise journal_error("consumer_rejected", "duplicate_insert", job.job_id.hex())
 
 
-def _become_due(job: Job, event: Available) -> Job:
+def _become_due(job: CoreJob, event: Available) -> CoreJob:
     if job.state not in ("scheduled", "retryable") or event.due_at != job.eligible_at:
         _reject_transition(job, event)
     job = job.next_revision("available")
@@ -70,7 +70,7 @@ def _become_due(job: Job, event: Available) -> Job:
     return job
 
 
-def _start(job: Job, event: Started) -> Job:
+def _start(job: CoreJob, event: Started) -> CoreJob:
     if job.state != "available" or event.attempt != job.next_attempt or event.cycle_token != job.cycle:
         _reject_transition(job, event)
     if event.attempt > job.definition.max_attempts or job.eligible_at is None or event.at < job.eligible_at:
@@ -82,7 +82,7 @@ def _start(job: Job, event: Started) -> Job:
     return job
 
 
-def _finish(job: Job, event: Finished) -> Job:
+def _finish(job: CoreJob, event: Finished) -> CoreJob:
     if job.state != "executing" or event.execution_token != job.execution:
         _reject_transition(job, event)
     if (event.disposition, event.next_attempt) != _expected_disposition(job, event.outcome):
@@ -102,7 +102,7 @@ def _finish(job: Job, event: Finished) -> Job:
     return job
 
 
-def _expected_disposition(job: Job, outcome: int) -> tuple[int, int | None]:
+def _expected_disposition(job: CoreJob, outcome: int) -> tuple[int, int | None]:
     if outcome == SUCCESS:
         return COMPLETED, None
     if outcome == INTERRUPTED:
@@ -112,7 +112,7 @@ def _expected_disposition(job: Job, outcome: int) -> tuple[int, int | None]:
     return DISCARDED, None
 
 
-def _cancel(job: Job, event: Cancelled) -> Job:
+def _cancel(job: CoreJob, event: Cancelled) -> CoreJob:
     if job.state not in ("available", "scheduled", "retryable", "executing"):
         _reject_transition(job, event)
     if event.execution_token != job.execution:
@@ -123,7 +123,7 @@ def _cancel(job: Job, event: Cancelled) -> Job:
     return job
 
 
-def _retry(job: Job, event: Retried) -> Job:
+def _retry(job: CoreJob, event: Retried) -> CoreJob:
     if job.state != ("retryable" if event.mode == 0 else "discarded"):
         _reject_transition(job, event)
     job = job.next_revision("available")
@@ -134,6 +134,6 @@ def _retry(job: Job, event: Retried) -> Job:
     return job
 
 
-def _reject_transition(job: Job, event: JobEvent) -> NoReturn:
+def _reject_transition(job: CoreJob, event: JobEvent) -> NoReturn:
     name = type(event).__name__.lower()
     raise journal_error("consumer_rejected", "invalid_transition", job.job_id.hex(), job.state, name)

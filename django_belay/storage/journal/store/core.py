@@ -27,7 +27,7 @@ from django_belay.storage.journal.format.event_v1 import (
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.limits import MAX_TIMEOUT_MS, ValueLimits
 from django_belay.storage.journal.format.payloads import Payload
-from django_belay.storage.journal.format.snapshot import Job as CoreJob
+from django_belay.storage.journal.format.snapshot import CoreJob
 from django_belay.storage.journal.format.value import Value, encode_value
 
 from .row import BLANK, COLUMNS, Row, pack, unpack

@@ -21,7 +21,7 @@ from django_belay.storage.journal.format.event_v1 import (
     Retried,
 )
 from django_belay.storage.journal.format.payloads import Payload
-from django_belay.storage.journal.format.snapshot import Job as CoreJob
+from django_belay.storage.journal.format.snapshot import CoreJob
 from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
 
