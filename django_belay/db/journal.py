@@ -1,7 +1,18 @@
 """Connects the journal backend to Django's transactions.
 
-Writes go through the outbox (see :mod:`django_belay.db.outbox`). Without one, job IDs are reserved inside
-``atomic()`` and the jobs are inserted after the commit, so a crash between the two loses them.
+The journal cannot join a database transaction, so an enqueue takes one of three routes:
+
+1. Through the outbox (see :mod:`django_belay.db.outbox`), whenever it can be used. The jobs commit with the caller's
+   transaction.
+2. Otherwise, inside ``atomic()``, their IDs are reserved at once and they are inserted after the commit. A crash
+   between the commit and the insert loses them.
+3. Otherwise they are inserted at once.
+
+For example, without an outbox::
+
+    with transaction.atomic():
+        handle = send_receipt.enqueue(order_id=7)  # Reserves handle.id. The job does not exist yet.
+    # The commit hook has now inserted the job, and updated the result that the handle reads.
 """
 
 from __future__ import annotations
@@ -12,7 +23,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
-from functools import cache
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -58,45 +68,63 @@ class JournalClient:
         store = _shared_store()
         is_request = db.serves_requests.is_set() and not active_run()
         # A process that opens the journal for each operation changes it without updating the index.
-        if is_request and journal_connection.expects_owner(_options()) and (outbox := self.outbox):
-            return StoreClient(ReadIndex(store.policy, outbox))
-        return store
+        if not is_request or not journal_connection.expects_owner(_options()):
+            return store
+        outbox = self.outbox
+        return store if outbox is None else StoreClient(ReadIndex(store.policy, outbox))
 
     @property
     def outbox(self) -> Outbox | None:
-        # The strict profile cannot store a cursor.
-        if not _outboxes and _options().profile != "strict" and table.is_supported(self.session.alias):
+        if not _outboxes:
+            can_store_cursor = _options().profile != "strict"
+            if not can_store_cursor or not table.is_supported(self.session.alias):
+                return None
             _outboxes.append(Outbox(_options(), _shared_store()))
-        return _outboxes[0] if _outboxes and not self.session.count_test_blocks() else None
+        if self.session.count_test_blocks():  # A TestCase never commits, so no row would be delivered.
+            return None
+        return _outboxes[0]
 
     def insert(self, write: Enqueue, *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
         check_database()
-        is_whole = write.history is not None or write.workflow_id is not None
-        if is_whole:  # It cannot be split into several requests, so fail now if it is too large.
-            table.encode(Entry("", 0, replace(write, ids=[2**53] * len(write.jobs))))
-        outbox = None if db.after_insert_hooks else self.outbox
-        if outbox and outbox.find_chain() and (insertion := _post_jobs(outbox, write, now, then)):
-            return insertion
-        in_transaction = self.session.is_in_callers_transaction()
-        if not (is_whole or in_transaction):
-            then(results := self.storage.insert_jobs(write.jobs, now=now))
-            return Insertion(results)
+        is_indivisible = write.history is not None or write.workflow_id is not None
+        if is_indivisible:
+            _check_size(write)
 
+        outbox = None if db.after_insert_hooks else self.outbox
+        if outbox is not None and outbox.find_chain():
+            insertion = _OutboxEnqueue(outbox, write, now, then).post()
+            if insertion is not None:
+                return insertion
+
+        in_transaction = self.session.is_in_callers_transaction()
+        if in_transaction or is_indivisible:  # Forks and workflows are only inserted with reserved IDs.
+            return self._insert_reserved(write, in_transaction=in_transaction, now=now, then=then)
+        results = self.storage.insert_jobs(write.jobs, now=now)
+        then(results)
+        return Insertion(results)
+
+    def _insert_reserved(
+        self, write: Enqueue, *, in_transaction: bool, now: datetime, then: InsertCallback
+    ) -> Insertion:
+        """Reserve the jobs' IDs now, and insert the jobs once the caller's transaction, if any, has committed."""
         write = replace(write, ids=self.storage.reserve_ids(len(write.jobs), now=now))
         results = write.list_results(duplicate=None)
+        # The insert checks this too, but too late for the caller to roll back.
         if in_transaction and write.workflow_id and self.storage.workflow_states(write.workflow_id):
             raise duplicate_workflow_error(write.workflow_id)
 
-        def work() -> list[Inserted]:
+        def insert() -> list[Inserted]:
             # The delay of a debounced job starts at the commit.
-            results[:] = write.run(self.storage, conf.clock().now() if write.is_debounced else now)
+            inserted_at = conf.clock().now() if write.is_debounced else now
+            results[:] = write.run(self.storage, inserted_at)
             then(results)
             return results
 
-        if not in_transaction or (db.after_insert_hooks and not active_run()):
-            return Insertion(work())
-        deferred = JoiningDeferred.until_commit(work, using=self.session.alias, description=str(write))
+        hooks_need_jobs_now = bool(db.after_insert_hooks) and not active_run()
+        if not in_transaction or hooks_need_jobs_now:
+            return Insertion(insert())
+        deferred = JoiningDeferred.until_commit(insert, using=self.session.alias, description=str(write))
         deferred.job_ids = frozenset(write.ids)
         return Insertion(results, deferred, is_debounced=write.is_debounced)
 
@@ -117,43 +145,80 @@ class JournalClient:
         return self
 
 
-def _post_jobs(outbox: Outbox, write: Enqueue, now: datetime, then: InsertCallback) -> Insertion | None:
-    """Enqueue jobs through the outbox, in parts if they are too many. Return ``None`` if it cannot be used."""
-    total = len(write.jobs)
-    first = outbox.journal.take_ids(first_id_at(time.time_ns() // 10**6), total)
-    write = replace(write, ids=range(first, first + total))
-    results, announce = write.list_results(duplicate=None), cache(lambda: then(results))
+def _check_size(write: Enqueue) -> None:
+    """Raise ``TooMuch`` now, rather than after the commit, if a write does not fit in one request."""
+    longest_ids = [2**53] * len(write.jobs)
+    table.encode(Entry("", 0, replace(write, ids=longest_ids)))
 
-    def post(start: int, end: int) -> JoiningDeferred[list[Inserted]] | None:
-        part = replace(write, jobs=write.jobs[start:end], ids=write.ids[start:end])
+
+class _OutboxEnqueue:
+    """An enqueue through the outbox. A batch that is too large for one row is halved until its parts fit.
+
+    All parts share one list of results, which each updates in place when the journal has decided on its jobs.
+    """
+
+    def __init__(self, outbox: Outbox, write: Enqueue, now: datetime, then: InsertCallback) -> None:
+        self._outbox = outbox
+        self._now = now
+        self._total = len(write.jobs)
+        # The IDs come from a counter in the journal's directory, so no owner is needed.
+        first_id = outbox.journal.take_ids(first_id_at(time.time_ns() // 10**6), self._total)
+        self._write = replace(write, ids=range(first_id, first_id + self._total))
+        self._results = self._write.list_results(duplicate=None)
+        self._then = then
+        self._is_announced = False
+
+    def post(self) -> Insertion | None:
+        """Enqueue the jobs. Return ``None``, having done nothing, if the outbox cannot be used."""
+        deferred = self._post_range(0, self._total)
+        if deferred is None:
+            return None
+        if deferred.is_done:
+            return Insertion(self._results)
+        deferred.job_ids = frozenset(self._write.ids)
+        return Insertion(self._results, deferred, is_debounced=self._write.is_debounced)
+
+    def _post_range(self, start: int, end: int) -> JoiningDeferred[list[Inserted]] | None:
+        """Post the jobs from ``start`` to ``end`` in as many parts as they need, and return the last part."""
+        count = end - start
+        is_workflow = bool(self._write.workflow_id)
+        if count <= _MAX_JOBS_PER_WRITE or is_workflow:
+            try:
+                return self._post_part(start, end)
+            except TooMuch:
+                if count == 1 or is_workflow:
+                    raise
+            except StorageError as error:
+                if start > 0:
+                    error.args = (f"Only the first {start:,} of the jobs were enqueued. {error}",)
+                raise
+        middle = (start + end) // 2
+        if self._post_range(start, middle) is None:
+            return None
+        return self._post_range(middle, end)
+
+    def _post_part(self, start: int, end: int) -> JoiningDeferred[list[Inserted]] | None:
+        """Post the jobs from ``start`` to ``end`` as one write."""
+        part = replace(self._write, jobs=self._write.jobs[start:end], ids=self._write.ids[start:end])
 
         def finish(inserted: list[Inserted] | None) -> list[Inserted]:
-            results[start:end] = inserted or part.list_results(duplicate=False)
-            if end == total:
-                announce()
-            return results
+            # The journal stores no results if none of the jobs was a duplicate.
+            self._results[start:end] = inserted or part.list_results(duplicate=False)
+            # A delayed part finishes twice: when it is committed, and when it is delivered.
+            if end == self._total and not self._is_announced:
+                self._then(self._results)
+                self._is_announced = True
+            return self._results
 
         def delay() -> None:
-            finish(results[start:end] if any(job.unique_key for job in write.jobs) else None)
+            # Only the journal can tell whether a job with a unique key is a duplicate.
+            may_be_duplicate = any(job.unique_key for job in self._write.jobs)
+            finish(self._results[start:end] if may_be_duplicate else None)
 
-        try:
-            if end - start <= _MAX_JOBS_PER_WRITE or write.workflow_id:
-                if (posted := outbox.post(part, finish, now=now, on_delay=delay)) is None and start:
-                    raise Unavailable("The database stopped accepting writes to the outbox.")
-                return posted
-        except TooMuch:
-            if end - start == 1 or write.workflow_id:
-                raise
-        except StorageError as error:
-            if start:
-                error.args = (f"Only the first {start:,} of the jobs were enqueued. {error}",)
-            raise
-        return post(start, half := (start + end) // 2) and post(half, end)
-
-    if (deferred := post(0, total)) is None or deferred.is_done:
-        return Insertion(results) if deferred else None
-    deferred.job_ids = frozenset(write.ids)
-    return Insertion(results, deferred, is_debounced=write.is_debounced)
+        posted = self._outbox.post(part, finish, now=self._now, on_delay=delay)
+        if posted is None and start > 0:  # Earlier parts are posted, so it is too late to take another route.
+            raise Unavailable("The database stopped accepting writes to the outbox.")
+        return posted
 
 
 def storage_for_client() -> JournalClient:
@@ -204,10 +269,15 @@ def adopt_database(*, discard_jobs: bool) -> dict[str, int]:
     if conf.get().journal is None:
         raise ConfigurationError("Only the journal backend needs to adopt a database.")
     client = cast(JournalClient, db.storage_for_client())
-    storage, tie = client.storage, db.journal_provider().database_tie()
+    storage = client.storage
+    tie = db.journal_provider().database_tie()
     if client.outbox:
         client.outbox.deliver(storage)
-    counts = {"cancelled": tie.adopt(storage, discard_jobs=discard_jobs) if tie else 0, "unfrozen": 0}
+    counts = {"cancelled": 0, "unfrozen": 0}
+    # A database that was replaced has another identity.
+    if tie:
+        counts["cancelled"] = tie.adopt(storage, discard_jobs=discard_jobs)
+    # One that was restored has the same identity, and the delivery has frozen the jobs that are newer.
     action = Cancel(reason="the database was restored") if discard_jobs else Unfreeze()
     with suppress(UnknownOperation):  # An owner of an earlier release has frozen nothing.
         while count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now()):

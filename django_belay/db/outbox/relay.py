@@ -1,4 +1,13 @@
-"""Deliver the committed rows of the outbox to the journal. Any number of processes may do this at once."""
+"""Deliver the committed rows of the outbox to the journal. Any number of processes may do this at once.
+
+A delivery compares two numbers: the *head*, which is the last row of a chain in the database, and the *cursor*,
+which is the last row that the journal has. With a cursor of 20:
+
+- A head of 20 leaves nothing to do.
+- A head of 30 means that the rows after 20 are sent. The journal skips those that another process has sent meanwhile.
+- A head of 10 means that the database was restored from a backup. An empty row is added and sent, from whose
+  predecessor the journal learns how old the backup is. See :mod:`django_belay.storage.journal.store.outbox`.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +15,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from django.db import connections
@@ -35,33 +45,63 @@ def deliver(
         known: The result of an earlier call. The journal is not contacted if the head is still the same.
         applied: The body of a row whose write the journal has. It is not sent again.
     """
-    if (head := chain.read_head()) is None or head == known:
+    head = chain.read_head()
+    if head is None or head == known:
         return head
     cursors = storage.read_cursors()
-    if not head.database:
+    if not head.database:  # The row with the table's identity is gone, so the table was emptied.
         _resume(chain, cursors)
-        if not ((head := chain.read_head()) and head.database):
+        head = chain.read_head()
+        if head is None or not head.database:
             return None
+
     delivered = _select_chains(cursors, chain, head)
     # The default journal has only one database. If it knows another, this one has lost all earlier rows.
-    start = 1 if cursors and not delivered and database_tie() else 0
-    cursor = delivered.pop(chain, start)
-    for one, after in [*delivered.items(), (chain, cursor)]:
-        last = head if one == chain and head.seq >= after else one.read_head()  # The cursor may be newer.
-        if last and last.seq < after:
-            one.add(None, now=conf.clock().now(), after=after)  # This row shows the journal what was lost.
-            last = one.read_head()
-        while last and after < last.seq and (rows := one.read(after, omit=applied)):
-            if rows[-1].seq < last.seq:
-                rows = _without_late_steps(rows)
-            storage.deliver_rows(f"{head.database}:{one.store}", rows, start=start, now=conf.clock().now())
-            after = rows[-1].seq
+    # Starting after 1 instead of 0 makes the journal treat the first row as one that follows a restore.
+    is_other_database = bool(cursors) and not delivered and database_tie() is not None
+    start = 1 if is_other_database else 0
+    own_cursor = delivered.pop(chain, start)
+
+    send = partial(_deliver_chain, storage, start=start, database=head.database, applied=applied)
+    for earlier, cursor in delivered.items():  # The chains of stores that this one was salvaged from.
+        send(earlier, earlier.read_head(), cursor)
+    # If the cursor is ahead, another process may just have delivered rows that are newer than this head.
+    own_head = head if head.seq >= own_cursor else chain.read_head()
+    send(chain, own_head, own_cursor)
     return head
+
+
+def _deliver_chain(
+    storage: JournalOperations,
+    chain: Chain,
+    head: Head | None,
+    cursor: int,
+    *,
+    start: int,
+    database: str,
+    applied: bytes | None,
+) -> None:
+    """Send a chain's rows from the cursor up to the head, in batches."""
+    if head is not None and head.seq < cursor:
+        chain.add(None, now=conf.clock().now(), after=cursor)  # This row shows the journal what was lost.
+        head = chain.read_head()
+    if head is None:
+        return
+    while cursor < head.seq:
+        rows = chain.read(cursor, omit=applied)
+        if not rows:
+            return
+        has_more = rows[-1].seq < head.seq
+        if has_more:
+            rows = _without_late_steps(rows)
+        storage.deliver_rows(f"{database}:{chain.store}", rows, start=start, now=conf.clock().now())
+        cursor = rows[-1].seq
 
 
 def _resume(chain: Chain, cursors: Mapping[str, int]) -> None:
     """Continue after the last delivered rows in a table that was emptied. A restored one would have an identity."""
-    database = max(cursors, key=cursors.__getitem__, default="").partition(":")[0]
+    latest_chain = max(cursors, key=lambda name: cursors[name], default="")
+    database, _, _ = latest_chain.partition(":")
     delivered = _select_chains(cursors, chain, Head(database, 0))
     set_identity(chain.alias, database, {one.store: seq for one, seq in delivered.items()})
     logger.warning("The table belay_outbox was emptied. Any writes that had not been delivered are lost.")
@@ -70,19 +110,20 @@ def _resume(chain: Chain, cursors: Mapping[str, int]) -> None:
 def _without_late_steps(rows: list[OutboxRow]) -> list[OutboxRow]:
     """End a batch before a step in its second half. The journal may need a later row: the enqueue of its job."""
     for index in range(len(rows) // 2 + 1, len(rows)):
-        if (entry := rows[index].entry) and isinstance(entry.write, RecordStep):
+        entry = rows[index].entry
+        if entry is not None and isinstance(entry.write, RecordStep):
             return rows[:index]
     return rows
 
 
 def _select_chains(cursors: Mapping[str, int], chain: Chain, head: Head) -> dict[Chain, int]:
     """Return the cursors of a database's chains. A salvaged store has a new ID, and the chains of the original."""
-    names = {name.partition(":"): cursor for name, cursor in cursors.items()}
-    return {
-        chain._replace(store=store): cursor
-        for (database, _, store), cursor in names.items()
-        if database == head.database
-    }
+    selected = {}
+    for name, cursor in cursors.items():
+        database, _, store = name.partition(":")
+        if database == head.database:
+            selected[Chain(chain.alias, store)] = cursor
+    return selected
 
 
 @contextmanager
@@ -147,5 +188,6 @@ class Relay:
             self._chain.add(None, now=conf.clock().now())
             deliver(self._store, self._chain)
         delivered = _select_chains(self._store.read_cursors(), self._chain, head)
-        if not any(chain.prune(cursor) for chain, cursor in delivered.items()):
+        has_more = any(chain.prune(cursor) for chain, cursor in delivered.items())
+        if not has_more:  # Otherwise the next poll continues.
             self._prune_at = time.monotonic() + KEEP_S

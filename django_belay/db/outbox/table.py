@@ -153,19 +153,20 @@ class Chain(NamedTuple):
         # SQLite is not asked first, because a deferred transaction that has read cannot wait for the lock.
         is_sqlite = connections[self.alias].vendor == "sqlite"
         try:
-            if is_sqlite or exists(self.alias):
-                if self.has_room(body := encode(entry)):
-                    self.add(body, now=now, key=key)
-                    return True
-                if (
-                    isinstance(write := entry.write, Enqueue)
-                    and len(write.jobs) > 1
-                    and not write.workflow_id
-                ):
-                    raise TooMuch(f"The row for {write} exceeds the database's max_allowed_packet.")
+            if not is_sqlite and not exists(self.alias):
+                return False
+            body = encode(entry)
+            if self.has_room(body):
+                self.add(body, now=now, key=key)
+                return True
         except DatabaseError:
-            if not is_sqlite or exists(self.alias):
-                raise
+            if is_sqlite and not exists(self.alias):
+                return False
+            raise
+        write = entry.write
+        can_be_split = isinstance(write, Enqueue) and len(write.jobs) > 1 and not write.workflow_id
+        if can_be_split:
+            raise TooMuch(f"The row for {write} exceeds the database's max_allowed_packet.")
         return False
 
     def has_room(self, body: bytes) -> bool:
@@ -189,7 +190,8 @@ class Chain(NamedTuple):
     def add_with_timeout(self, body: bytes | None, *, now: datetime, timeout_s: float) -> bool:
         """Commit a row, but wait at most ``timeout_s`` for SQLite's lock. Return whether it was added."""
         with ExitStack() as stack:
-            if (connection := connections[self.alias]).vendor == "sqlite":
+            connection = connections[self.alias]
+            if connection.vendor == "sqlite":
                 [(usual_ms,)] = self._query("PRAGMA busy_timeout")
                 if connection.connection.in_transaction:  # Raw SQL began it, and may roll it back.
                     return False
@@ -245,12 +247,12 @@ class Chain(NamedTuple):
             *(self.store, after),
         ):
             needed = None if body == omit else body
-            if (size := size + len(needed or b"")) > _BATCH_BYTES and rows:
+            size += len(needed or b"")
+            if size > _BATCH_BYTES and rows:
                 break
+            entry, error = _decode(needed)
             rows.append(
-                OutboxRow(
-                    seq, _TIME.from_json(at), previous_seq, _TIME.from_json(previous_at), *_decode(needed)
-                )
+                OutboxRow(seq, _TIME.from_json(at), previous_seq, _TIME.from_json(previous_at), entry, error)
             )
         return rows
 
@@ -265,7 +267,10 @@ class Chain(NamedTuple):
         texts = [orjson.dumps(value) for value in mentioning]
         select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL) ORDER BY id"
         for body, at in self._query(select, self.store, after):
-            if body and any(text in bytes(body) for text in texts) and (entry := _decode(body)[0]):
+            if not body or not any(text in bytes(body) for text in texts):
+                continue
+            entry, _ = _decode(body)
+            if entry is not None:
                 yield entry, _TIME.from_json(at)
 
     def prune(self, delivered: int) -> bool:

@@ -1,8 +1,22 @@
 """Apply the writes of application code exactly once, whether they come directly or from an outbox.
 
+Each write has a sender and a request number. The journal stores the latest number and result of each sender in the
+same transaction as the write, and so recognizes a write that arrives both directly and as a row.
+
 An outbox is a chain of rows in a database, each with a number and the number of the row before it. The journal
-stores a cursor for each chain in the same transaction as a row's write. If a new row's predecessor is before
-the cursor, the database was restored.
+stores a cursor for each chain, also in the transaction of a row's write. With a cursor of 20:
+
+=====  ===========  ==========================================================================================
+Row    Predecessor  Meaning
+=====  ===========  ==========================================================================================
+20     10           The row has been delivered already, and is skipped.
+30     20           The row is the next one, and is applied.
+30     10           The database was restored and lost row 20. Jobs newer than row 10 are frozen first.
+40     30           The journal was restored, and row 30 has since been deleted. The loss is reported first.
+=====  ===========  ==========================================================================================
+
+A row's sender has committed, so an error cannot be raised to it. The error is stored as a *rejected write*
+instead, and the cursor moves on.
 """
 
 from __future__ import annotations
@@ -17,7 +31,7 @@ from django_belay.contract.actions import Action
 from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
 from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
-from django_belay.storage.base import Storage
+from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.writes import Enqueue, Entry, RecordStep, Write
 from django_belay.utils.log import get_logger
@@ -34,6 +48,7 @@ logger = get_logger("django_belay.journal")
 # The cursors are stored as a response that never expires, which earlier releases also keep.
 _CURSORS: Final = "outbox"
 _NEVER_MS: Final = 2**53
+#: The refusals after which a write is tried again, instead of being rejected.
 _TEMPORARY: Final = ("insufficient_space", "mutation_not_admitted")
 _LOST: Final = (
     "Some writes are lost, because their rows were deleted from the outbox before this journal got them."
@@ -96,19 +111,18 @@ class OutboxOperations(Operations):
         """
         for row in rows:
             change = row.entry.write if row.entry else None
-            # The delay of a debounced job starts after the commit.
-            joins = change and change.joins and not (isinstance(change, Enqueue) and change.is_debounced)
-            deliver = partial(self._deliver, chain, start, row)
+            # These are separate transactions, so that they stay in effect if the write is rejected.
             self._transact("freeze", now, partial(self._check_chain, chain, start, row))
             self._release_keys(change, now)
             try:
                 if isinstance(change, RecordStep):
                     self._insert_early(change.job_id, rows)
-                self._transact("write", row.at if joins else now, partial(deliver, None))
+                at = row.at if _has_time_of_call(change) else now
+                self._transact("write", at, partial(self._deliver, chain, start, row))
             except Exception as error:
                 if isinstance(error, JournalError) and error.refusal in _TEMPORARY:
                     raise
-                self._transact("write", now, partial(deliver, error))
+                self._transact("write", now, partial(self._deliver, chain, start, row, error=error))
         self._wait()
 
     @read()
@@ -149,52 +163,90 @@ class OutboxOperations(Operations):
         txn.is_new_work = False
 
     def _release_keys(self, change: Write | None, now: datetime) -> None:
-        if isinstance(change, Enqueue) and (
-            keys := [job.unique_key for job in change.jobs if job.unique_key]
-        ):
+        """Take an enqueue's unique keys from any jobs that a restore has frozen."""
+        if not isinstance(change, Enqueue):
+            return
+        keys = [job.unique_key for job in change.jobs if job.unique_key]
+        if keys:
             self._transact("freeze", now, partial(release_keys, keys))
 
     def _check_chain(self, chain: str, start: int, row: OutboxRow, txn: Transaction) -> None:
+        """Act on a restore of the database or the journal, if a row does not follow the cursor."""
         cursor = self.read_cursors().get(chain, start)
-        if row.previous_seq < cursor < row.seq:
-            freeze_newer_jobs(txn, floor_ms(row.previous_at) if row.previous_at else 0)
-        elif cursor < row.previous_seq:
+        database_lacks_rows = row.previous_seq < cursor < row.seq
+        journal_lacks_rows = cursor < row.previous_seq
+        if database_lacks_rows:
+            backup_ms = floor_ms(row.previous_at) if row.previous_at else 0
+            freeze_newer_jobs(txn, backup_ms)
+        elif journal_lacks_rows:
             _reject(txn, f"before/{row.seq}", "reading the outbox", StorageError(_LOST))
 
     def _deliver(
-        self, chain: str, start: int, row: OutboxRow, error: Exception | None, txn: Transaction
+        self, chain: str, start: int, row: OutboxRow, txn: Transaction, *, error: Exception | None = None
     ) -> None:
-        cursors, entry = self.read_cursors(), row.entry
+        """Apply a row's write, or reject it with the ``error`` of an earlier try, and move the cursor past it."""
+        cursors = self.read_cursors()
         if row.seq <= cursors.get(chain, start):
             return
+        entry = row.entry
         if entry is None:
-            if row.error:
+            if row.error:  # The row could not be decoded.
                 _reject(txn, str(row.seq), "reading the outbox", StorageError(row.error))
         elif error is not None:
             _reject(txn, entry.key, str(entry.write), error)
         else:
             self._apply_once(entry, txn)
-        txn.is_new_work = False  # The caller has committed.
+        txn.is_new_work = False  # The caller has committed, so this may use the reserve of disk space.
         txn.put(responses.TABLE, _CURSORS, {"at": _NEVER_MS, "chains": {**cursors, chain: row.seq}})
 
     def _run(self, txn: Transaction, entry: Entry, *, is_late: bool) -> Any:
         """Return a write's result. To save space, that of an enqueue is ``None`` if it is as expected."""
-        if (stored := txn.table_row(responses.TABLE, entry.sender)) and stored["request"] == entry.request:
+        stored = _find_response(txn, entry.sender, entry.request)
+        if stored is not None:
             return responses.unpack(stored["answer"])
         change: Any = entry.write
         if isinstance(getattr(change, "target", None), int):
             change = replace(change, target=txn.resolve(change.target))
         result = change.run(cast(Storage, self._join(txn)), txn.now)
-        if isinstance(change, RecordStep) and (row := txn.get(change.job_id))["started_at"] is None:
-            # The journal is older than the run, and a worker doesn't read the history of a job's first run.
-            txn.edit(row)["started_at"] = row["inserted_at"]
+        if isinstance(change, RecordStep):
+            _mark_started(txn, change.job_id)
         if not isinstance(change, Enqueue):
             return result
         if is_late and not change.is_debounced:
-            for job_id, inserted in zip(change.ids, result, strict=True):
-                if inserted.duplicate:  # The caller may have stored the ID.
-                    write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
-        return None if result == change.list_results(duplicate=False) else result
+            _redirect_duplicates(txn, change.ids, result)
+        is_as_expected = result == change.list_results(duplicate=False)
+        return None if is_as_expected else result
+
+
+def _has_time_of_call(change: Write | None) -> bool:
+    """Return whether a row's write is dated at its call, as on PostgreSQL, rather than at its delivery."""
+    if change is None or not change.joins:
+        return False
+    # The delay of a debounced job starts after the commit.
+    return not (isinstance(change, Enqueue) and change.is_debounced)
+
+
+def _mark_started(txn: Transaction, job_id: int) -> None:
+    """Mark a job that has a step as started, because a worker doesn't read the history of a first run.
+
+    The mark is missing if the journal was restored from a backup that is older than the run.
+    """
+    row = txn.get(job_id)
+    if row["started_at"] is None:
+        txn.edit(row)["started_at"] = row["inserted_at"]
+
+
+def _redirect_duplicates(txn: Transaction, reserved_ids: Sequence[int], results: Sequence[Inserted]) -> None:
+    """Make the reserved ID of each duplicate lead to the existing job. The caller may have stored that ID."""
+    for reserved_id, inserted in zip(reserved_ids, results, strict=True):
+        if inserted.duplicate:
+            write_signal(txn, MERGED_SCOPE, str(reserved_id), inserted.job_id)
+
+
+def _find_response(txn: Transaction, sender: str, request: int) -> Mapping[str, Any] | None:
+    """Return the stored response to a write, unless a later write of its sender has replaced it."""
+    stored = txn.table_row(responses.TABLE, sender)
+    return stored if stored and stored["request"] == request else None
 
 
 def _was_applied(txn: Transaction, entry: Entry) -> bool:
@@ -204,9 +256,11 @@ def _was_applied(txn: Transaction, entry: Entry) -> bool:
 
 
 def _read_result(txn: Transaction, sender: str, request: int) -> tuple[JSON, JSON]:
-    if (stored := txn.table_row(responses.TABLE, sender)) and stored["request"] == request:
+    stored = _find_response(txn, sender, request)
+    if stored is not None:
         return stored["answer"], None
-    if rejected := txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}")):
+    rejected = txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}"))
+    if rejected:
         return None, rejected["payload"]["error"]
     return None, ["StorageError", "The journal no longer has the result of this write.", {}]
 
