@@ -93,6 +93,41 @@ def test_progress(guide):
     assert guide("importing.published()") == {"done": 4, "total": 4}
 
 
+#: Tests of what testing.md says without an example. They follow the page's own tests.
+CLAIMS_ABOUT_TESTING = """
+import pytest
+
+@pytest.fixture
+def waiting(db, belay_clock):
+    handle = refund.enqueue(order_id=1)
+    drain(raise_failures=True)
+    return handle
+
+def test_approval_times_out(waiting, belay_clock):
+    belay_clock.advance(timedelta(days=2, seconds=1))
+    drain(raise_failures=True)
+    assert waiting.result() == "not refunded"
+
+def test_step_retries_its_mocked_service(waiting):
+    approvals.approve(waiting.id, by="manager")
+    with patch("shop.payments.refund", side_effect=[ConnectionError, "re_1"]):
+        drain(raise_failures=True)
+    assert waiting.result() == "re_1"
+
+def test_mock_cannot_be_stored(waiting):
+    approvals.approve(waiting.id, by="manager")
+    with patch("shop.payments.refund"), pytest.raises(Exception, match="The result of step.*MagicMock"):
+        drain(raise_failures=True)
+
+def test_mocked_step_is_called_in_every_run(db):
+    from shop.jobs import pay_and_wait
+    handle = pay_and_wait.enqueue()
+    with patch("shop.jobs.pay_back", return_value="re_1") as step:
+        drain(with_scheduled=True, raise_failures=True)
+    assert (handle.result(), step.call_count) == ("re_1", 2)
+"""
+
+
 def test_testing(guide):
     urls = """
         from django.http import HttpResponse
@@ -111,14 +146,23 @@ def test_testing(guide):
         def send_reminder(order_id): ...
 
         @job
+        def pay_and_wait(ctx):
+            receipt = pay_back(1)
+            ctx.sleep("pause", 60)
+            return receipt
+
+        @job
         def flaky(ctx):
             if ctx.attempt < 3:
                 raise ConnectionError
     """
     settings = 'ROOT_URLCONF = "urls"\nEMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"'
-    guide.open("testing.md", files={"urls.py": urls}, jobs=jobs, settings=settings, worker=False)
+    files = {"urls.py": urls, "shop/payments.py": "def refund(order_id): raise NotImplementedError"}
+    guide.open("testing.md", files=files, jobs=jobs, settings=settings, worker=False)
     assert "Ran 1 test" in guide.project.manage("test", "shop.tests").stderr
-    assert "2 passed" in run_pytest(guide.project, "shop/test_jobs.py")
+    with (guide.project.path / "shop/test_jobs.py").open("a") as tests:
+        tests.write(CLAIMS_ABOUT_TESTING)
+    assert "8 passed" in run_pytest(guide.project, "shop/test_jobs.py")
     guide.execute("for order_id in 1, 3: send_receipt.enqueue(order_id).cancel()")
     guide.run_next()
     guide.execute("handle = flaky.enqueue()")
@@ -211,13 +255,21 @@ def test_migrating(guide):
     ]
 
     first, threads, *_ = find_blocks("migrating.md", "python")
-    project.write("first.py", f"from settings import *\nINSTALLED_APPS = ['shop']\n{first}")
+    reset = "INSTALLED_APPS = ['shop']\ndel BELAY['CELERY'], BELAY['QUEUES']['celery']"
+    project.write("first.py", f"from settings import *\n{reset}\n{first}")
     project.write("threads.py", f"from first import *\n{threads}")
     project.start_worker("--settings=first")
     assert "worker_send_task_events" in project.manage("check", "--settings=threads").stderr
     code = "from shop.tasks import add; print(add.delay(5, 6).get(timeout=90))"
     assert project.manage("shell", "--settings=first", "-v0", "-c", code).stdout == "11\n"
     assert guide("send_receipt.enqueue(order_id=1).result(timeout=90)") is None
+
+    [probe] = re.findall(r"\$ (celery .*)", "".join(find_blocks("migrating.md", "console")))
+    environment = project.environment | {"DJANGO_SETTINGS_MODULE": "first"}
+    done = subprocess.run(
+        ["bash", "-c", probe], cwd=project.path, env=environment, capture_output=True, text=True, timeout=120
+    )
+    assert "pong" in done.stdout, done.stderr
 
 
 def test_admin(guide):
@@ -236,6 +288,8 @@ def test_admin(guide):
         "Permission.objects.filter(content_type__app_label='belay').exclude(group__name='belay operators')"
     )
     assert {"replay_job", "erase_payload", "enqueue_job"} <= set(guide(f"[p.codename for p in {withheld}]"))
+    documented = set(re.findall(r"`belay\.(\w+)`", (GUIDES / "admin.md").read_text()))
+    assert documented <= set(guide("[permission.codename for permission in Permission.objects.all()]"))
     assert "Background jobs" in guide("viewer.get('/admin/').text")
     assert "KeyError" in guide("operator.get('/admin/belay/failure/').text")
     assert guide("['order_id' in user.get(url).text for user in (viewer, operator)]") == [False, True]
@@ -302,6 +356,10 @@ from opentelemetry.sdk.trace import TracerProvider, export
 exporter = export.ConsoleSpanExporter(out=open("notes", "a"), formatter=lambda span: span.to_json(None) + "\\n")
 trace.set_tracer_provider(TracerProvider())
 trace.get_tracer_provider().add_span_processor(export.SimpleSpanProcessor(exporter))
+
+# Otherwise Sentry imports every library that it supports, in each process.
+import functools, sentry_sdk
+sentry_sdk.init = functools.partial(sentry_sdk.init, auto_enabling_integrations=False)
 """
     guide.project.environment["MONITOR_TOKEN"] = "secret"
     files = {"urls.py": "urlpatterns = []"}
@@ -319,11 +377,17 @@ trace.get_tracer_provider().add_span_processor(export.SimpleSpanProcessor(export
     [path] = re.findall("metrics_path: (.*)", (guide.project.path / "prometheus.yml").read_text())
     metrics = guide(f"monitor.get({path!r}).text").splitlines()
     assert {"belay_up 1.0", 'belay_oldest_due_seconds{queue="default"} 0.0'} <= set(metrics)
+    documented = set(re.findall(r"\bbelay_\w+(?=` \||[ {])", (GUIDES / "monitoring.md").read_text()))
+    assert documented <= {line.split()[2] for line in metrics if line.startswith("# TYPE")}
     assert guide(f"[Client().get(url).status_code for url in ('/health/jobs/', {path!r})]") == [403, 403]
 
     send, process = map(json.loads, guide.notes())
     assert (send["name"], process["name"]) == ("send default", "process default")
     assert process["parent_id"] == send["context"]["span_id"]
+
+    guide.execute("from settings import before_send")
+    events = [{"tags": {"belay.outcome": "retry"}}, {"tags": {"belay.outcome": "failed"}}, {}]
+    assert guide(f"[before_send(event, {{}}) for event in {events}]") == [None, *events[1:]]
 
 
 def test_approvals(guide):
