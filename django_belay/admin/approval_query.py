@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
-from django.db.models.functions import Concat, Substr
+from django.db.models import Exists, OuterRef, Q
 from django.http import HttpRequest
 
 from django_belay import conf
-from django_belay.models import Step
-from django_belay.records.reserved import ANSWER, FAILED, REQUEST
+from django_belay.explanation.requests import unanswered_requests
 
 from .base import has_perm
 from .job_query import IdRange, JobListQuerySet, ScanResult
@@ -22,24 +20,6 @@ MAX_SCANS: Final = 3
 def can_answer(request: HttpRequest) -> bool:
     """Return whether the user may answer requests, and therefore also reuse or force a decision."""
     return has_perm(request, "signal_job") and has_perm(request, "view_job_payload")
-
-
-def unanswered_requests() -> QuerySet[Any]:
-    """Return the records of approval requests without an outcome, with each request's ID as ``call``.
-
-    This reads only step names. ``approvals.pending()`` also omits requests that have timed out or whose
-    enclosing step has finished.
-    """
-    names = Q()
-    for prefix in (ANSWER, FAILED):
-        names |= Q(name=Concat(Value(prefix), OuterRef("call"), output_field=TextField()))
-    requests: QuerySet[Any] = (
-        Step.objects.filter(name__startswith=REQUEST)
-        .annotate(call=Substr("name", len(REQUEST) + 1, output_field=TextField()))
-        .filter(~Exists(Step.objects.filter(names, job_id=OuterRef("job_id"))))
-        .order_by()
-    )
-    return requests
 
 
 def find_waiting(*, after: int = 0, limit: int) -> ScanResult:

@@ -28,13 +28,15 @@ from django_belay.exceptions import (
     JobNotFound,
     Unavailable,
 )
+from django_belay.explanation.requests import quote_prompt
+from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import JobFilter
 
 from .approval_query import can_answer, find_waiting
 from .base import PageAdmin, has_perm
-from .formatting import format_timestamp, get_now
+from .formatting import format_timestamp
 from .history import log_changes
 from .job_query import ScanResult
 from .payload import format_arguments, sanitize
@@ -88,7 +90,7 @@ class ApprovalAdmin(PageAdmin):
             return self._render(request, job_only, answer)
         options = {"by": request.user, "comment": data["comment"], "request_id": data["request"]}
         try:
-            _check_same_request(data)
+            shown = _find_shown_request(data)
             if decision == "approve":
                 approvals.approve(data["job"], data=request.POST, **options)
             else:
@@ -105,7 +107,9 @@ class ApprovalAdmin(PageAdmin):
             log_changes(
                 request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data
             )
-            self.message_user(request, sanitize(_(text) % data), messages.SUCCESS)
+            # The log names the request by its ID, because reading it needs no permission to view payloads.
+            name = quote_prompt(shown.prompt) if shown and shown.prompt else data["request"]
+            self.message_user(request, sanitize(_(text) % {**data, "request": name}), messages.SUCCESS)
             with suppress(BelayError):  # The answer is stored even if the index is behind.
                 wait_for_index()
         job_id = parse_digits(request.GET.get("job", ""))
@@ -128,13 +132,14 @@ class ApprovalAdmin(PageAdmin):
         )
 
 
-def _check_same_request(data: dict[str, Any]) -> None:
-    """Raise ``ApprovalNotPending`` if the pending request is not the one that the page showed."""
-    for approval in approvals.pending(data["job"]):
-        if approval.id == data["request"] and data["requested_at"] not in ("", str(approval.requested_at)):
-            raise ApprovalNotPending(
-                f"Request {approval.id!r} of job {approval.job_id} has changed since this page was loaded."
-            )
+def _find_shown_request(data: dict[str, Any]) -> approvals.PendingApproval | None:
+    """Return the request if it is pending. Raise ``ApprovalNotPending`` if it is not the one that the page showed."""
+    approval = next((one for one in approvals.pending(data["job"]) if one.id == data["request"]), None)
+    if approval and data["requested_at"] not in ("", str(approval.requested_at)):
+        raise ApprovalNotPending(
+            f"Request {approval.id!r} of job {approval.job_id} has changed since this page was loaded."
+        )
+    return approval
 
 
 def _build_cards(

@@ -24,6 +24,7 @@ from django_belay._api import queue_names
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.validation import MAX_INT4
 from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
+from django_belay.explanation.times import format_relative
 from django_belay.parsing import clean
 from django_belay.parsing.cron import CATCH_UP, find_zone, parse_schedule
 from django_belay.registry import JobDefinition, registry
@@ -31,7 +32,7 @@ from django_belay.schedules import Schedule
 
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
-from .formatting import format_relative, format_timestamp, schedule_badge, schedule_expression, with_problem
+from .formatting import format_timestamp, schedule_badge, schedule_expression, with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField

@@ -21,6 +21,7 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 from django_belay import client
 from django_belay._api import queue_names
 from django_belay.exceptions import BelayError, InvalidInput
+from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.parsing import clean
@@ -30,7 +31,6 @@ from django_belay.registry import JobDefinition, Unique, registry
 from .actions.forms import JSONTextField
 from .argument_fields import OMITTED, TIME_HELP, ArgumentField, parse_time
 from .base import BelayModelAdmin, has_perm
-from .formatting import get_now
 from .history import log_changes
 from .payload import sanitize
 from .typed_fields import ParsedField

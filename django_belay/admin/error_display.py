@@ -9,8 +9,7 @@ from typing import Any, Final, NamedTuple
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
-from django_belay.models import Job
+from django_belay.contract.error_entry import OMITTED
 from django_belay.records.reserved import ERASED_MARKER
 
 from .payload import Payload, sanitize
@@ -25,8 +24,6 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
     "cancelled": lambda: _("Job cancelled"),
 }
 
-#: The errors that a retry repeats until the job's code matches its step history again.
-MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
 
 #: The engine's frames at the start of a traceback, if a frame of other code follows them.
 _ENGINE_FRAMES: Final = re.compile(
@@ -42,18 +39,6 @@ class Cause(NamedTuple):
     location: str = ""
     file: str = ""
     source: str = ""
-
-
-def get_errors(job: Job) -> list[dict[str, Any]]:
-    """Return the job's errors as dicts, oldest first. Other values are wrapped as ``{"error": value}``.
-
-    A list longer than ``MAX_ENTRIES`` is truncated the same way as when this SDK stores errors.
-    """
-    errors = job.errors if isinstance(job.errors, list) else []
-    if len(errors) > MAX_ENTRIES:
-        newest = errors[2 - MAX_ENTRIES :]
-        errors = [errors[0], {OMITTED: len(errors) - len(newest) - 1}, *newest]
-    return [entry if isinstance(entry, dict) else {"error": entry} for entry in errors]
 
 
 def describe_error(entry: dict[str, Any]) -> str:
@@ -91,23 +76,6 @@ def get_error_message(entry: dict[str, Any]) -> Payload | None:
 def get_traceback(entry: dict[str, Any]) -> str:
     """Return the error's traceback, starting at the job's own code."""
     return _ENGINE_FRAMES.sub("", sanitize(str(entry.get("traceback") or "")))
-
-
-def is_backing_off(job: Job) -> bool:
-    """Return whether the job is ready again because its latest attempt failed."""
-    errors = get_errors(job)
-    return job.state == "ready" and bool(job.attempt and errors) and errors[-1].get("attempt") == job.attempt
-
-
-def get_last_error(job: Job) -> dict[str, Any]:
-    """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
-    errors = get_errors(job)
-    return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
-
-
-def has_error(job: Any, *classes: str) -> bool:
-    """Return whether the last error of a model instance or a row is one of these exceptions of django_belay."""
-    return get_last_error(job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]
 
 
 def get_cause(entry: dict[str, Any], *, with_payloads: bool) -> Cause:

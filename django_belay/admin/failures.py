@@ -10,6 +10,7 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
 from django_belay._api.formatting import DisplayCount, format_duration, format_number
+from django_belay.explanation.times import format_relative, get_now
 from django_belay.failures import MAX_JOBS, Failures, group_failures
 from django_belay.records.wait_record import parse_utc_timestamp
 
@@ -19,7 +20,7 @@ from .base import PageAdmin, has_perm
 from .changelist.filters import FailureFilter
 from .charts import render_bars
 from .error_display import describe_exception, get_error_message, get_traceback
-from .formatting import format_relative, get_now, time_tag
+from .formatting import time_tag
 from .payload import sanitize
 from .urls import jobs_url, page_url
 

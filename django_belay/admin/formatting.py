@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from django.utils import formats, timezone
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
 
-from django_belay import conf
-from django_belay._api.formatting import format_duration, format_number
-from django_belay._api.timezones import to_project_time
-from django_belay.contract.job import JSON
+from django_belay._api.formatting import format_number
 from django_belay.contract.money import to_dollars
-from django_belay.fields import EARLIEST, LATEST
+from django_belay.explanation.states import DELAYS, get_display_state, get_label
+from django_belay.explanation.style import Style
+from django_belay.explanation.times import format_relative, is_infinite
 from django_belay.models import JobState
-from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.schedules import Schedule
+
+from .payload import format_name, sanitize
 
 
 def format_dollars(micros: int) -> str:
@@ -46,22 +47,6 @@ def format_tokens(count: int) -> str:
     )
 
 
-def get_now() -> datetime:
-    """Return the current time for comparison with model fields (naive if ``USE_TZ`` is off)."""
-    return to_project_time(conf.clock().now())
-
-
-def parse_timestamp(text: JSON) -> datetime | None:
-    """Parse a timestamp stored in a payload. Return ``None`` if it is invalid or out of range."""
-    parsed = parse_utc_timestamp(text)
-    return None if parsed is None or not EARLIEST < parsed < LATEST else to_project_time(parsed)
-
-
-def is_infinite(timestamp: datetime) -> bool:
-    """Return whether the timestamp was clamped from ``infinity`` or a date too late for Python."""
-    return timestamp.year >= LATEST.year
-
-
 def format_time(timestamp: datetime | None, now: datetime) -> SafeString | str:
     """Format the time of day, including the date unless it is today."""
     if timestamp is None:
@@ -83,23 +68,6 @@ def time_tag(text: str, timestamp: datetime) -> SafeString:
     return format_html('<time datetime="{}" title="{}">{}</time>', local.isoformat(), exact, text)
 
 
-def format_relative(timestamp: datetime | None, now: datetime) -> str:
-    """Format a timestamp relative to ``now``, such as ``5 min ago`` or ``in 2 h``."""
-    if timestamp is None:
-        return ""
-    # Without USE_TZ, model fields hold naive local times.
-    timestamp, now = (timezone.make_aware(at) if timezone.is_naive(at) else at for at in (timestamp, now))
-    text = _("%(duration)s ago") if timestamp <= now else _("in %(duration)s")
-    return text % {"duration": format_duration(now - timestamp)}
-
-
-def format_elapsed(job: Any, now: datetime) -> str:
-    """Format the time from a job's first start to its finish, or to now if it is running. Waits count."""
-    if job.started_at is None or not (job.finished_at or job.state == "running"):
-        return ""
-    return format_duration((job.finished_at or now) - job.started_at)
-
-
 def format_timestamp(timestamp: datetime, now: datetime) -> SafeString | str:
     """Format a timestamp as both absolute and relative time, such as ``14:03:21 (in 2 h)``."""
     if is_infinite(timestamp):
@@ -107,20 +75,41 @@ def format_timestamp(timestamp: datetime, now: datetime) -> SafeString | str:
     return format_html("{} ({})", format_time(timestamp, now), format_relative(timestamp, now))
 
 
+class HtmlStyle(Style):
+    """The style of the admin's sentences. Values are escaped."""
+
+    def format(self, template: str, /, **values: object) -> str:
+        return format_html(template, **values)
+
+    def join(self, separator: str, parts: Iterable[str]) -> str:
+        return format_html_join(separator, "{}", ((part,) for part in parts))
+
+    def text(self, text: str | None) -> str:
+        return sanitize(text)
+
+    def name(self, name: str) -> str:
+        return format_name(name)
+
+    def timestamp(self, timestamp: datetime, now: datetime) -> str:
+        return format_timestamp(timestamp, now)
+
+
+HTML: Final = HtmlStyle()
+
+
 def state_badge(state: str) -> SafeString:
-    """Render a job state as a colored badge."""
-    known = state in JobState.values
-    label = JobState(state).label if known else state
-    return format_html('<span class="belay-state belay-{}">{}</span>', state if known else "unknown", label)
+    """Render a stored state or a display state as a colored badge."""
+    if state in DELAYS:
+        return tone_badge("still" if state == "scheduled" else "wait", get_label(state))
+    css_name = state if state in JobState.values else "unknown"
+    return format_html('<span class="belay-state belay-{}">{}</span>', css_name, get_label(state))
 
 
 def job_badge(job: Any) -> SafeString:
-    """Render the state of a job that may have the annotations ``is_retrying`` and ``has_continued``."""
+    """Render the state of a job that may have the annotations ``display_state`` and ``has_continued``."""
     if getattr(job, "has_continued", False):
         return tone_badge("still", pgettext("job state", "continued"))
-    if getattr(job, "is_retrying", False):
-        return tone_badge("wait", pgettext("job state", "retrying"))
-    return state_badge(job.state)
+    return state_badge(get_display_state(job))
 
 
 def tone_badge(tone: str, label: str) -> SafeString:

@@ -15,18 +15,13 @@ from django.utils.translation import gettext as _
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.envelope import Opaque, decode_or_opaque
-from django_belay.contract.etf import Limits
+from django_belay.contract.envelope import Opaque
 from django_belay.records.erasure import ERASED
 
 #: Maximum characters of a value shown on a page. Longer payloads link to the full value.
 MAX_TEXT: Final = 20_000
 #: Maximum characters in a one-line preview.
 MAX_LINE: Final = 100
-#: Maximum size of a value that is loaded as part of a list.
-MAX_BYTES: Final = 8_192
-#: Decoding limits for listed values, since a few compressed bytes can expand to a million terms.
-_LIMITS: Final = Limits(max_inflated_bytes=65_536, max_elements=10_000)
 
 # Control, invisible and bidirectional characters, which could hide or reorder the surrounding text.
 # U+200C and U+200D are allowed because some scripts need them to join letters.
@@ -55,11 +50,6 @@ class Payload:
     def is_short(self) -> bool:
         """Whether the full text leaves room on the screen for what follows it."""
         return len(self.text) <= 500 and self.text.count("\n") < 12
-
-
-def decode(data: bytes | memoryview | None) -> Any:
-    """Decode a stored value. Return an ``Opaque`` if it is undecodable or exceeds the decoding limits."""
-    return decode_or_opaque(data, limits=_LIMITS)
 
 
 def build_payload(value: Any, *, url: str = "") -> Payload:

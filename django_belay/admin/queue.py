@@ -20,10 +20,11 @@ from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
+from django_belay.explanation.times import format_relative
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.queues import QueueInfo
 
-from .formatting import format_relative, with_problem
+from .formatting import with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField

@@ -11,9 +11,8 @@ from django.db.models import Case, OuterRef, Q, Subquery, When
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount
 from django_belay.exceptions import BelayError
+from django_belay.explanation.requests import unanswered_requests
 from django_belay.models import Approval, Failure, Job, ReadOnlyModel
-
-from .approval_query import unanswered_requests
 
 #: Maximum number of jobs that a count examines.
 MAX_EXAMINED: Final = 1_000

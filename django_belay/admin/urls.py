@@ -19,7 +19,7 @@ from django.utils.safestring import SafeString
 
 from django_belay.models import Job
 
-from .formatting import state_badge
+from .formatting import job_badge
 from .payload import sanitize
 
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
@@ -112,4 +112,4 @@ class JobUrls:
 
     def job_link(self, job: Job, text: str) -> SafeString:
         """Render a link to a job, followed by its state badge."""
-        return format_html("{} {}", self.link(text, "job_change", job.pk), state_badge(job.state))
+        return format_html("{} {}", self.link(text, "job_change", job.pk), job_badge(job))

@@ -192,12 +192,15 @@ def printable(value: Any) -> str:
 
 
 def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Write a table with a header and aligned columns."""
+    for line in format_table(columns, rows):
+        out.write(line)
+
+
+def format_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[str]:
+    """Return the lines of a table with a header and aligned columns."""
     table = [list(columns), *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    for row in table:
-        line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        out.write(line.rstrip())
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]
 
 
 def summarize_task(job: dict[str, Any]) -> dict[str, Any]:

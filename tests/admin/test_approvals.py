@@ -108,8 +108,8 @@ def test_approve_with_form(admin_client: Client) -> None:
     ids = re.findall(r' id="([^"]+)"', page.content.decode())
     assert len(ids) == len(set(ids))
     text = page_text(answer(admin_client, first, "approve", comment="Fine", amount="9.90"))
-    assert f"Approved request approval#1 of job {first}." in text
-    assert "7?" not in text
+    assert f"Approved request “Refund &lt;b&gt;order&lt;/b&gt; 7?” of job {first}." in text
+    assert text.count("7?") == 1
     assert "8?" in text
     drain()
     assert client.get(first).result(timeout=0) == [True, "admin", "Fine", {"amount": "9.90", "comment": ""}]

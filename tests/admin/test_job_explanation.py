@@ -13,7 +13,7 @@ from django.db import connections, router
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_belay import client, conf, job, step
+from django_belay import Workflow, approvals, client, conf, job, step
 from django_belay.admin.error_display import get_cause
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease
@@ -23,7 +23,7 @@ from django_belay.engine.run import current_run
 from django_belay.models import Job
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
-from tests.admin.helpers import act, page_text, run_action, signed_state
+from tests.admin.helpers import act, page_text, run_action, signed_state, user_with
 from tests.admin.test_detail import in_order, read
 from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
 from tests.admin.test_timeline import read_timeline
@@ -416,3 +416,101 @@ def test_failed_children_are_folded_and_lead(admin_client):
     calls.clear()
     assert buttons(admin_client, job_id)[0] == ["Open child jobs"]
     assert "Child job repair.research 1 failed 3 succeeded ×4" in read(admin_client, job_id)
+
+
+@pytest.mark.parametrize(
+    ("wait", "label"), [("sleep", "sleeping"), ("backoff", "scheduled"), ("snooze", "scheduled")]
+)
+def test_job_is_labelled_ready_only_once_it_is_due(viewer, belay_clock, wait, label):
+    job_id = start(waiting, wait)
+    for expected in label, "ready":
+        for page in job_page(viewer, job_id), viewer.get("/admin/belay/job/", {"state": "ready"}):
+            assert list_badges(page) == [expected]
+        belay_clock.advance(7200)
+
+
+def list_badges(page) -> list[str]:
+    return re.findall(r'<span class="belay-state[^>]*>([^<]*)', page.text)
+
+
+@job(kind="explained.recovers", backoff=[1])
+def recovers(ctx) -> None:
+    if ctx.attempt == 1:
+        raise LookupError
+    ctx.sleep("nap", 3600)
+
+
+def test_sleep_after_a_failed_attempt_is_not_a_retry(viewer, belay_clock):
+    job_id = start(recovers)
+    assert "retrying Attempt 1 failed." in read(viewer, job_id)
+    belay_clock.advance(60)
+    drain()
+    assert "sleeping Sleeping until" in read(viewer, job_id)
+
+
+@job(kind="explained.sleepers")
+def sleepers(ctx) -> None:
+    ctx.map_children("each", waiting, [{"wait": "sleep"}] * 2)
+
+
+def test_sleeping_children_and_dependencies_are_labelled(viewer, belay_clock):
+    job_id = start(sleepers)
+    page, tree = job_page(viewer, job_id), viewer.get(f"/admin/belay/job/{job_id}/tree/")
+    assert in_order(page_text(page), "Waiting for 2 of 2 child jobs", "2 sleeping")
+    assert set(list_badges(page)) == set(list_badges(tree)) == {"awaiting", "sleeping"}
+    assert [box.note for box in tree.context["diagram"].boxes] == ["awaiting", "sleeping", "sleeping"]
+
+    flow = Workflow()
+    nap = flow.add("nap", waiting, "sleep")
+    flow.add("after", jobs.echo, 1, deps=[nap])
+    workflow_id = flow.enqueue().id
+    drain()
+    [held] = client.list_jobs(states=["held"])
+    assert "Waiting for 1 dependency to finish. nap sleeping" in read(viewer, held.id)
+    assert set(list_badges(viewer.get("/admin/belay/job/workflow/", {"id": workflow_id}))) == {
+        "held",
+        "sleeping",
+    }
+
+
+@pytest.mark.parametrize("record", ["published value", "event", "hidden step", "signal from elsewhere"])
+def test_only_the_jobs_own_records_count_as_activity(viewer, belay_clock, record):
+    jobs.echo.enqueue(1)
+    [row] = claim(now=belay_clock.now())
+    belay_clock.advance(5)
+    now = belay_clock.now()
+    match record:
+        case "published value":
+            storage().put_state(Lease.from_job(row), {"done": 5, "total": 10}, now=now)
+        case "event":
+            storage().append_event(row.id, {}, now=now)
+        case "hidden step":
+            storage().put_step(row.id, NewStep(name="$now:1", value=b"1"), now=now)
+        case _:
+            client.signal(row.id, "go", None)
+    belay_clock.advance(2)
+    assert f"Last activity: {7 if 'elsewhere' in record else 2}.0 s ago" in read(viewer, row.id)
+
+
+@job(kind="explained.asking")
+def asking(ctx) -> None:
+    approvals.request("Ship <i>order</i> 7?")
+    ctx.first(go=lambda: ctx.wait_signal("go"), answer=lambda: approvals.request("Bill it? " + "x" * 500))
+
+
+def test_approval_is_named_by_its_prompt_to_those_who_may_read_it(admin_client, viewer):
+    job_id = start(asking)
+    assert "Waiting for approval “Ship <i>order</i> 7?” with no timeout." in read(admin_client, job_id)
+    assert "approval#" not in read(admin_client, job_id).partition("All columns")[0]
+    assert "Waiting for approval approval#1 with" in read(viewer, job_id)
+    approvals.approve(job_id, by="finance")
+    drain()
+    assert re.search("Waiting for .*approval “Bill it\\? x{110}…”", read(admin_client, job_id))
+    assert "approval#1 “Ship &lt;i&gt;" in act(admin_client, "fork", ids=[job_id]).text
+
+    operator = user_with("view_job", "retry_job")
+    for text in read(operator, job_id), act(operator, "fork", ids=[job_id]).text:
+        assert not [prompt for prompt in ("Ship ", "Bill it") if prompt in text]
+    client.cancel(job_id)
+    client.erase_payload(job_id)
+    assert "Ship " not in read(admin_client, job_id)

@@ -100,7 +100,7 @@ def test_retrying_job_says_so(admin_client: Client) -> None:
     assert "retrying Attempt 1 failed." in page_text(job_page(admin_client, job_id))
     assert buttons(admin_client, job_id)[0] == ["Run now", "Cancel"]
     scheduled = jobs.echo.using(run_after=timedelta(hours=1)).enqueue(1)
-    assert "ready Scheduled for" in page_text(job_page(admin_client, scheduled.id))
+    assert "scheduled Scheduled for" in page_text(job_page(admin_client, scheduled.id))
 
 
 def test_erased_job_is_not_retried(admin_client: Client, viewer: Client) -> None:

@@ -77,7 +77,8 @@ def test_approval_records(admin_client, viewer, belay_clock):
     belay_clock.advance(60)
     drain()
     text = read(admin_client, job_id)
-    assert in_order(text, "Ship? <script>", "#1 was approved", "finance", "#2 was rejected", "#3 timed out")
+    assert in_order(text, "“Ship? <script>", "” was approved", "finance", "” was rejected", "” timed out")
+    assert in_order(read(viewer, job_id), "#1 was approved", "#2 was rejected", "#3 timed out")
     assert not [noise for noise in ("Internal step", "signal approval", "Step approval") if noise in text]
     assert not [payload for payload in ("Ship?", "finance") if payload in read(viewer, job_id)]
 

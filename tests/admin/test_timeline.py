@@ -75,7 +75,7 @@ def test_answer_is_shown_once_with_plain_values(admin_client, admin_user, viewer
     job_id = refund.enqueue(is_nested).id
     call = approve_in_admin(admin_client, admin_user, job_id)
     text = read_timeline(admin_client, job_id)
-    assert text.count(call) == 2, text  # The request and its answer.
+    assert text.count("“Refund?”") == 2, text  # The request and its answer.
     for shown in (
         text,
         *(read(admin_client, job_id, "value", of="step", name=p + call) for p in ("$answer:", "")),
@@ -94,10 +94,10 @@ def test_answer_is_shown_once_with_plain_values(admin_client, admin_user, viewer
 
 def test_approval_is_not_repeated_across_pages(admin_client, admin_user, monkeypatch):
     job_id = refund.enqueue().id
-    call = approve_in_admin(admin_client, admin_user, job_id)
+    approve_in_admin(admin_client, admin_user, job_id)
     monkeypatch.setattr(queries, "STEPS_PER_PAGE", 1)
     text = "".join(read_timeline(admin_client, job_id, back=back) for back in range(5))
-    assert text.count(call) == 2, text
+    assert text.count("“Refund?”") == 2, text
     assert "$" not in text
 
 

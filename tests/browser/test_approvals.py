@@ -46,7 +46,7 @@ def test_approve_a_refund_in_two_clicks_from_the_overview(open_tab: Any) -> None
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     page.get_by_role("article", name="Refund order 4711?").get_by_label("Comment").press("Enter")
     page.get_by_role("article", name="Refund order 4712?").get_by_role("button", name="Approve").click()
-    page.get_by_text(f"Approved request approval#1 of job {job_id}.").wait_for()
+    page.get_by_text(f"Approved request “Refund order 4712?” of job {job_id}.").wait_for()
     drain_in_thread()
     assert client.get(job_id).result(timeout=0) == "True 49.90 operator"
     assert client.get(other).state == "awaiting"

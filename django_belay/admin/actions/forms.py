@@ -18,7 +18,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay._api import queue_names
 from django_belay._api.control import check_payload
-from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
@@ -29,6 +28,7 @@ from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reser
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.validation import MAX_INT4, MAX_TEXT
 from django_belay.exceptions import EnqueueError
+from django_belay.explanation.requests import unanswered_requests
 from django_belay.models import Job, Signal
 from django_belay.parsing import clean, parse_integer, parse_json, parse_name
 from django_belay.records.approval_record import is_raw_answer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from itertools import accumulate
@@ -10,7 +10,6 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from django import forms
-from django.db.models import F, Q
 from django.http import Http404
 from django.utils.html import escape, format_html
 from django.utils.translation import gettext, ngettext
@@ -20,27 +19,30 @@ from django_belay import approvals, client
 from django_belay._api.fork import insert_fork, prepare_fork
 from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
-from django_belay.admin.error_display import MISMATCHES, has_error
-from django_belay.admin.formatting import format_dollars, format_tokens
-from django_belay.admin.handled_errors import explain, read_handled_error
+from django_belay.admin.base import has_perm
+from django_belay.admin.formatting import HTML, format_dollars, format_tokens
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.payload import format_name, sanitize
-from django_belay.admin.timers import is_due_at
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
-from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
+from django_belay.contract.names import is_reserved
 from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
+from django_belay.explanation.errors import MISMATCHES, has_error
+from django_belay.explanation.handled_errors import explain, read_handled_error
+from django_belay.explanation.requests import find_prompts, label_step
+from django_belay.explanation.suggestions import suggest_limit
+from django_belay.explanation.timers import would_wait_again
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
-from django_belay.models import Job, Step
+from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.compensations import get_step_name, list_compensations
 from django_belay.records.fork import cut_history, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
-from django_belay.records.reserved import RETRY, SLEEP, SPAWN
+from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import list_undone
 from django_belay.storage.base import Controlled
@@ -51,8 +53,6 @@ from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
 
 #: Maximum number of workflows that the confirmation page searches for cancelled dependents.
 MAX_WORKFLOWS: Final = 20
-#: The number of a job's latest sleeps and backoffs that are searched for the one that it waits for.
-MAX_TIMERS: Final = 100
 #: The value of the fork point's blank choice. The empty value stands for the end of the history.
 _UNCHOSEN: Final = "-"
 
@@ -124,14 +124,14 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
         text = gettext("Spent so far: %(spent)s of %(limit)s. The new budget includes this amount.")
         if job.budget_usd_micros is not None:
             spent, limit = job.spent_usd_micros, job.budget_usd_micros
-            self.initial["usd"] = format_amount(to_dollars(max(limit, 2 * spent)))
+            self.initial["usd"] = format_amount(to_dollars(suggest_limit(limit, spent)))
             self.fields["usd"].help_text = text % {
                 "spent": format_dollars(spent),
                 "limit": format_dollars(limit),
             }
         if job.budget_tokens is not None:
             spent, limit = job.spent_tokens, job.budget_tokens
-            self.initial["tokens"] = str(max(limit, 2 * spent))
+            self.initial["tokens"] = str(suggest_limit(limit, spent))
             self.fields["tokens"].help_text = text % {
                 "spent": format_number(spent),
                 "limit": format_number(limit),
@@ -150,12 +150,14 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
         return data
 
 
-def _label_points(points: dict[str, int], steps: Sequence[StepRow]) -> dict[str, str]:
+def _label_points(
+    points: dict[str, int], steps: Sequence[StepRow], prompts: Mapping[str, str]
+) -> dict[str, str]:
     """Label each fork point with the number of steps, including spawns, that a fork from it would repeat."""
     kept = [0, *accumulate(not is_reserved(step.name) or step.name.startswith(SPAWN) for step in steps)]
     labels = {}
     for name, index in points.items():
-        labels[name] = sanitize(name) or gettext("After the last recorded step")
+        labels[name] = sanitize(label_step(name, prompts)) or gettext("After the last recorded step")
         if count := kept[-1] - kept[index]:
             text = ngettext("%(name)s (repeats %(count)s step)", "%(name)s (repeats %(count)s steps)", count)
             labels[name] = text % {"name": labels[name], "count": format_number(count)}
@@ -189,7 +191,8 @@ class ForkForm(_BudgetForm):
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
-        choices = _label_points(points, steps)
+        readable = steps if has_perm(self.request, "view_job_payload") else ()
+        choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
         handled = find_handled_error(self.job, steps)
         undone = list_undone(steps)
         if undone:
@@ -237,7 +240,7 @@ class ForkForm(_BudgetForm):
                 "The code no longer matches the recorded steps. Choose the step that the error names."
             )
         if handled:
-            return explain(handled)
+            return explain(handled, HTML)
         try:
             cut_history(self.job, steps, None)
         except InvalidInput as error:
@@ -285,15 +288,6 @@ def _to_budget(params: ActionParams) -> Budget | None:
     return None if budget == Budget() else budget
 
 
-def would_wait_again(job: Any) -> bool:
-    """Return whether a job waits for child jobs or for a recorded time, which making it due does not change."""
-    if job.state != "ready" or job.ready_at is None or job.started_at is None:
-        return bool(job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL)
-    timers = Step.objects.filter(Q(name__startswith=SLEEP) | Q(name__startswith=RETRY), job_id=job.id)
-    rows = timers.order_by("-seq").values(content=F("value"))[:MAX_TIMERS]
-    return any(is_due_at(row, job.ready_at) for row in rows)
-
-
 def run_now(job_id: int, params: ActionParams) -> object:
     """Make a job due. That would decide a pending approval, by making it time out."""
     if not params.get("can_answer") and approvals.pending(job_id):
@@ -320,7 +314,7 @@ def describe_handler(jobs: JobListQuerySet) -> str:
     ids = jobs.scan(IdRange(), 2).ids
     job = Job.objects.filter(pk=ids[0]).first() if len(ids) == 1 else None
     handled = read_handled_error(job) if job else None
-    return explain(handled) if handled else ""
+    return explain(handled, HTML) if handled else ""
 
 
 def describe_retry(params: ActionParams) -> str:

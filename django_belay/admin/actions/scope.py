@@ -10,9 +10,9 @@ from typing import Final
 
 from django.db.models import Count, Q
 
-from django_belay.admin.formatting import get_now
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import STATES
+from django_belay.explanation.times import get_now
 from django_belay.models import Job
 
 from .definitions import Action

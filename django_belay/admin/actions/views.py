@@ -26,7 +26,7 @@ from django_belay._api.formatting import DisplayCount
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import get_error_message
-from django_belay.admin.formatting import get_now, state_badge
+from django_belay.admin.formatting import state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
@@ -34,6 +34,8 @@ from django_belay.admin.urls import page_url
 from django_belay.contract.state import State
 from django_belay.db import require_owner
 from django_belay.exceptions import BelayError
+from django_belay.explanation.states import with_display_state
+from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, JobState
 
@@ -305,9 +307,9 @@ class JobActionsAdmin(JobListAdmin):
 def _preview_rows(request: HttpRequest, ids: Sequence[int]) -> Iterator[tuple[int, str, str, str]]:
     """Yield each job's ID, name, state badge and, if the user may view it, last error."""
     errors = selection.load_last_errors(ids) if has_perm(request, "view_job_payload") else {}
-    for job in Job.objects.filter(pk__in=ids).only("pk", "kind", "state").order_by("-pk"):
+    for job in with_display_state(Job.objects.filter(pk__in=ids).only("pk", "kind", "state")).order_by("-pk"):
         message = get_error_message(errors.get(job.pk, {})) if job.state in ("failed", "ready") else None
-        yield job.pk, sanitize(str(job)), state_badge(job.state), message.line if message else ""
+        yield job.pk, sanitize(str(job)), state_badge(job.display_state), message.line if message else ""
 
 
 def _parse_ids(texts: Sequence[str]) -> list[int]:

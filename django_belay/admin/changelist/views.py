@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ERROR_FLAG, PAGE_VAR, SEARCH_VAR, ChangeList
-from django.db.models import BooleanField, Case, ExpressionWrapper, F, Q, QuerySet, TextField, When
+from django.db.models import Case, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest, HttpResponse, QueryDict
@@ -24,23 +24,16 @@ from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
-from django_belay.admin.formatting import (
-    format_cost,
-    format_elapsed,
-    format_relative,
-    format_tokens,
-    get_now,
-    is_infinite,
-    job_badge,
-    time_tag,
-    tone_badge,
-)
+from django_belay.admin.formatting import format_cost, format_tokens, job_badge, time_tag, tone_badge
 from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
-from django_belay.admin.payload import MAX_BYTES, format_arguments, sanitize
+from django_belay.admin.payload import format_arguments, sanitize
 from django_belay.admin.urls import link, page_url, parse_digits
+from django_belay.explanation.states import with_display_state
+from django_belay.explanation.times import format_elapsed, format_relative, get_now, is_infinite
+from django_belay.explanation.values import MAX_BYTES
 from django_belay.inspection.last_error import LastError
 from django_belay.inspection.search import ERROR_KEYS
-from django_belay.models import Job, retrying_condition
+from django_belay.models import Job
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 
@@ -226,9 +219,8 @@ class JobListAdmin(BelayModelAdmin):
 
     def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
-        jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
+        jobs = with_display_state(Job.objects.filter(pk__in=ids).only(*LIST_FIELDS))
         jobs = jobs.annotate(
-            is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()),
             has_continued=Q(result=CONTINUED),
             is_continuation=Q(meta__has_key=FIRST_KEY),
         )

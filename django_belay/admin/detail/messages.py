@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from django.db.models import Q
 
-from django_belay.admin.payload import decode
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
+from django_belay.explanation.values import decode
 from django_belay.models import Signal
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import AWAIT, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE

@@ -3,57 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import reduce
-from operator import or_
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import get_content_type_for_model
-from django.db.models import BinaryField, Case, Count, F, Q, QuerySet, Sum, TextField, Value, When
+from django.db.models import BinaryField, Case, F, Q, QuerySet, TextField, Value, When
 from django.db.models.functions import Cast, Length, Substr
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
 from django_belay._api import form_data, legacy
-from django_belay.admin.formatting import get_now
-from django_belay.admin.handled_errors import read_handled_error
 from django_belay.admin.history import entries_since
-from django_belay.admin.payload import MAX_BYTES, format_full_value
+from django_belay.admin.payload import format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Step as StepRow
-from django_belay.contract.names import job_scope, read_scopes
-from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.contract.state import INCOMPLETE
-from django_belay.db import storage_for_client
-from django_belay.engine.liveness import find_running_step
-from django_belay.exceptions import BelayError
+from django_belay.contract.names import read_scopes
+from django_belay.explanation.facts import JobFacts, starts_with
+from django_belay.explanation.states import read_most_urgent
+from django_belay.explanation.values import MAX_BYTES, MAX_INTERNAL_BYTES
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
-from django_belay.records import cleanup
 from django_belay.records.compensations import DECLARED, get_step_name
-from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ABORT,
     ANSWER,
     AWAIT,
-    FAILED,
     HIDDEN_SIGNALS,
     HIDDEN_STEPS,
     REQUEST,
     RETRY,
     SLEEP,
     STATE_SIGNAL,
-    WAIT_LIST,
 )
-from django_belay.records.shared_compensations import SHARED, TO_RUN, find_shared_id, list_owned
+from django_belay.records.shared_compensations import TO_RUN, find_shared_id, list_owned
 from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
-from django_belay.storage.base import Storage
 
 #: The columns of a job that require the permission ``view_job_payload``.
 PAYLOADS: Final = ("input", "meta", "result", "errors")
@@ -64,8 +52,6 @@ MAX_SIGNALS: Final = 50
 MAX_JOBS: Final = 1_000
 MAX_LOG_ENTRIES: Final = 50
 
-#: Maximum size loaded for an internal step's value, enough for the IDs of 50,000 child jobs.
-MAX_INTERNAL_BYTES: Final = 524_288
 
 _JOB_COLUMNS: Final = (
     "id",
@@ -77,52 +63,9 @@ _JOB_COLUMNS: Final = (
     "spent_tokens",
 )
 
-#: Job states, starting with those most likely to need an operator's attention.
-STATES_BY_URGENCY: Final = (
-    "failed",
-    "running",
-    "awaiting",
-    "paused",
-    "held",
-    "ready",
-    "cancelled",
-    "succeeded",
-)
 
 #: Larger values are not sent to the browser, even by the view that shows a payload in full.
 MAX_FULL_BYTES: Final = 16 * 1_048_576
-
-
-def count_states(jobs: QuerySet[Any]) -> dict[str, int]:
-    return dict(jobs.order_by().values_list("state").annotate(Count("pk")))
-
-
-def get_urgency(state: str) -> int:
-    """Return a state's position in ``STATES_BY_URGENCY``. Unknown states come first."""
-    return STATES_BY_URGENCY.index(state) if state in STATES_BY_URGENCY else -1
-
-
-def read_most_urgent(jobs: QuerySet[Any], columns: Sequence[str], limit: int) -> list[Job]:
-    """Load some columns of up to ``limit`` jobs, most urgent first."""
-    ranks = [When(state=state, then=Value(rank)) for rank, state in enumerate(STATES_BY_URGENCY)]
-    return list(jobs.only(*columns).order_by(Case(*ranks, default=Value(-1)), "id")[:limit])
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChildSummary:
-    """Totals for all of a job's children, and a sample of the most urgent ones."""
-
-    counts: dict[str, int] = field(default_factory=dict)
-    spent_usd_micros: int = 0
-    sample: Sequence[Job] = ()
-
-    @property
-    def total(self) -> int:
-        return sum(self.counts.values())
-
-    @property
-    def pending(self) -> int:
-        return sum(count for state, count in self.counts.items() if state in INCOMPLETE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,13 +77,9 @@ class HistoryPage:
         before: The step preceding this page, or ``None`` on the earliest page.
         back: The number of later pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
-        awaited: The names of the signals that the job's await columns stand for.
-        approvals: The IDs of the job's approval requests.
         compensations: The calls that ``ctx.on_abort()`` has stored, in the order in which they run.
         shares_with: The IDs of the original and the forks that share some of them.
-        markers: The names of the steps that prevent an ordinary retry.
-        handled: What the job's exception handler did, if only that prevents it.
-        running_step: The step that the job's worker last reported, unless it has finished since.
+        children: The most urgent of the job's children.
     """
 
     steps: Sequence[dict[str, Any]] = ()
@@ -149,15 +88,10 @@ class HistoryPage:
     events: Sequence[dict[str, Any]] = ()
     older_events: bool = False
     signals: Sequence[dict[str, Any]] = ()
-    awaited: Sequence[str] = ()
-    approvals: frozenset[str] = frozenset()
     compensations: Sequence[str] = ()
     shares_with: Sequence[int] = ()
-    markers: frozenset[str] = frozenset()
-    handled: HandledError | None = None
-    running_step: str | None = None
     actions: Sequence[LogEntry] = ()
-    children: ChildSummary = field(default_factory=ChildSummary)
+    children: Sequence[Job] = ()
     enqueued: Sequence[Job] = ()
 
     @property
@@ -179,8 +113,9 @@ class HistoryPage:
         )
 
 
-def read_history_page(job: Any, *, back: int, events_before: int | None, with_payloads: bool) -> HistoryPage:
+def read_history_page(facts: JobFacts, *, back: int, events_before: int | None) -> HistoryPage:
     """Load the page of step history that is ``back`` pages before the latest."""
+    job, with_payloads = facts.job, facts.with_payloads
     rows = list(_steps(job.pk)[back * STEPS_PER_PAGE : (back + 1) * STEPS_PER_PAGE + 1])
     page = HistoryPage(
         steps=rows[:STEPS_PER_PAGE][::-1],
@@ -188,31 +123,24 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
         back=back,
     )
     events = _events(job.pk, page, events_before)
-    prefixes = (REQUEST, DECLARED, SHARED, *cleanup.NOT_RESUMABLE)
-    names = frozenset(
-        Step.objects.filter(_starts_with(prefixes), job_id=job.pk).values_list("name", flat=True)
-    )
+    names = facts.record_names
+    children = Job.objects.children_of(job.pk)
     enqueued = Job.objects.filter(pk__in=_list_ids(job.enqueued_ids))
     return replace(
         page,
         events=events[:EVENTS_PER_PAGE][::-1],
         older_events=len(events) > EVENTS_PER_PAGE,
         signals=_signals(job, with_payloads),
-        awaited=_awaited(job),
-        approvals=frozenset(name.removeprefix(REQUEST) for name in names if name.startswith(REQUEST)),
         compensations=_compensations(job.pk) if DECLARED in names else (),
         shares_with=sorted(set(filter(None, map(find_shared_id, names))) - {job.pk}),
-        markers=names.intersection(cleanup.NOT_RESUMABLE),
-        handled=read_handled_error(job) if cleanup.UNDONE in names else None,
-        running_step=_running_step(job),
         actions=list(_actions(job, with_payloads)),
-        children=_children(job.pk),
+        children=read_most_urgent(children, _JOB_COLUMNS, MAX_JOBS) if facts.children.total else (),
         enqueued=read_most_urgent(enqueued, _JOB_COLUMNS, MAX_JOBS),
     )
 
 
 def _compensations(job_id: int) -> list[str]:
-    steps = _with_value(Step.objects.filter(job_id=job_id), _starts_with((ABORT, TO_RUN))).order_by("seq")
+    steps = _with_value(Step.objects.filter(job_id=job_id), starts_with((ABORT, TO_RUN))).order_by("seq")
     records = [
         StepRow(
             job_id=job_id,
@@ -232,38 +160,6 @@ def _list_ids(payload: Any) -> list[int]:
     return [pk for pk in payload[:MAX_JOBS] if type(pk) is int] if isinstance(payload, list) else []
 
 
-def _running_step(job: Job) -> str | None:
-    if job.state != "running" or job.lease_until is None or job.lease_until <= get_now():
-        return None
-    with suppress(BelayError):  # The page does not wait for the journal to have an owner.
-        name = find_running_step(get_running_storage().list_nodes(), job.pk, job.leased_by)
-        if name and not Step.objects.filter(job_id=job.pk, name__in=(name, FAILED + name)).exists():
-            return name
-    return None
-
-
-def get_running_storage() -> Storage:
-    """Return the storage backend, without starting an owner for a journal that has none."""
-    client = storage_for_client()
-    return client.outbox.running_owner if client.outbox else client.storage
-
-
-def _children(job_id: int) -> ChildSummary:
-    children = Job.objects.children_of(job_id).order_by()
-    groups = list(children.values("state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros")))
-    if not groups:
-        return ChildSummary()
-    return ChildSummary(
-        counts={group["state"]: group["count"] for group in groups},
-        spent_usd_micros=sum(group["spent"] or 0 for group in groups),
-        sample=read_most_urgent(children, _JOB_COLUMNS, MAX_JOBS),
-    )
-
-
-def _starts_with(prefixes: Sequence[str]) -> Q:
-    return reduce(or_, (Q(name__startswith=prefix) for prefix in prefixes))
-
-
 def _with_value(steps: QuerySet[Step], allowed: Q) -> Any:
     content = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
     return steps.annotate(size=Length("value")).annotate(content=content)
@@ -271,8 +167,8 @@ def _with_value(steps: QuerySet[Step], allowed: Q) -> Any:
 
 def _steps(job_id: int) -> Any:
     """Return the visible step rows, newest first."""
-    steps = Step.objects.filter(job_id=job_id).exclude(_starts_with(HIDDEN_STEPS)).order_by("-seq", "-name")
-    rows = _with_value(steps, _starts_with((SLEEP, RETRY)) & Q(size__lte=MAX_BYTES))
+    steps = Step.objects.filter(job_id=job_id).exclude(starts_with(HIDDEN_STEPS)).order_by("-seq", "-name")
+    rows = _with_value(steps, starts_with((SLEEP, RETRY)) & Q(size__lte=MAX_BYTES))
     head = Substr("value", 1, DURATION_BYTES, output_field=BinaryField())
     return rows.values("seq", "name", "usd_micros", "tokens", "inserted_at", "content", head=head)
 
@@ -321,13 +217,6 @@ def get_request_id(name: str) -> str:
     if name.startswith(AWAIT):
         return without_until(name).removeprefix(AWAIT).rpartition(":")[0]
     return name.removeprefix(REQUEST).removeprefix(ANSWER)
-
-
-def _awaited(job: Job) -> Sequence[str]:
-    if job.await_name != ANY_SIGNAL:
-        return [job.await_name] if job.await_name else []
-    lists = Signal.objects.filter(scope=job_scope(job.pk), name=WAIT_LIST)
-    return sorted(lists.values_list("payload", flat=True).first() or ())
 
 
 def _with_payload(rows: Any, allowed: bool) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -14,11 +14,14 @@ from django.utils.translation import ngettext
 
 from django_belay._api import form_data
 from django_belay._api.formatting import format_number
-from django_belay.admin.formatting import format_time, format_timestamp, parse_timestamp
-from django_belay.admin.payload import decode, format_name, sanitize
+from django_belay.admin.formatting import format_time, format_timestamp
+from django_belay.admin.payload import format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
-from django_belay.records.reserved import MESSAGE_SIGNAL, SLEEP
+from django_belay.explanation.requests import MAX_PROMPT, quote_prompt
+from django_belay.explanation.times import parse_timestamp
+from django_belay.explanation.values import decode
+from django_belay.records.reserved import ANSWER, MESSAGE_SIGNAL, REQUEST, SLEEP
 from django_belay.records.step_history import plain_value
 
 NO_VALUE: Final = object()
@@ -61,11 +64,18 @@ def describe_series(series: str, names: Sequence[str]) -> tuple[str, str]:
     return waits.get(name) or format_html(text, name=format_name(name if kind in labels else series)), tone
 
 
-def describe_internal_step(name: str, data: bytes | None, now: datetime) -> StepDescription:
-    """Describe an internal step. Other SDKs' internal steps are private, so they are not interpreted."""
+def describe_internal_step(
+    name: str, data: bytes | None, now: datetime, prompts: Mapping[str, str]
+) -> StepDescription:
+    """Describe an internal step. Other SDKs' internal steps are private, so they are not interpreted.
+
+    An approval request is named by its prompt, if ``prompts`` has its ID.
+    """
     value: Any = NO_VALUE if data is None else plain_value(name, decode(data))
     if data is not None and not envelope.is_etf(bytes(data)):
         kind, _colon, rest = name.removeprefix("$").partition(":")
+        if name.startswith((REQUEST, ANSWER)) and rest in prompts:
+            rest = quote_prompt(prompts[rest])
         description = _DESCRIBERS[kind](rest, value, now) if kind in _DESCRIBERS else None
         if description is not None:
             return description
@@ -183,7 +193,8 @@ def _patch(name: str, value: Any, now: datetime) -> StepDescription | None:
 def _approval(name: str, value: Any, now: datetime) -> StepDescription:
     text = format_html(_("Requested approval {name}"), name=format_name(name))
     prompt = value.get("prompt", value) if isinstance(value, dict) else value
-    return StepDescription(text=text, tone="wait", value=prompt)
+    is_shown_in_full = isinstance(prompt, str) and name == quote_prompt(prompt) and len(prompt) <= MAX_PROMPT
+    return StepDescription(text=text, tone="wait", value=NO_VALUE if is_shown_in_full else prompt)
 
 
 def _answer(name: str, value: Any, now: datetime) -> StepDescription | None:

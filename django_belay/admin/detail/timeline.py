@@ -19,26 +19,30 @@ from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import DisplayCount, format_duration
-from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
-from django_belay.admin.formatting import format_cost, format_time, format_tokens, parse_timestamp
-from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
-from django_belay.admin.timers import get_until
+from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
+from django_belay.admin.formatting import format_cost, format_time, format_tokens
+from django_belay.admin.payload import Payload, build_payload, format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
 from django_belay.contract.settlement import DOOMED
+from django_belay.explanation.errors import get_errors
+from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.timers import get_until
+from django_belay.explanation.times import parse_timestamp
+from django_belay.explanation.values import decode
 from django_belay.records.fork import failed_steps, get_point
 from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, SLEEP, STATE_SIGNAL
 from django_belay.records.step_history import unwrap
 
 from .messages import read_replies, read_unread
 from .queries import HistoryPage, get_request_id, read_event_values, read_step_values, signal_key
-from .status import format_state_counts
 from .step_display import (
     NO_VALUE,
     describe_internal_step,
     describe_series,
     describe_unfinished_sleep,
 )
+from .summary import format_state_counts
 from .waterfall import OTHER_STEPS, Span, draw, fold, measure, trace_steps
 
 #: The number of records on each page of an expanded row.
@@ -95,19 +99,21 @@ class TimelineEntry:
 
 @dataclass(kw_only=True)
 class Timeline:
-    """A builder for the timeline of one history page. Values and error messages need ``with_payloads``.
+    """A builder for the timeline of one history page. Values and error messages need ``facts.with_payloads``.
 
     ``query`` has the page's parameters. Its ``row`` and ``p`` select the records of the expanded row.
     """
 
-    job: Any
+    facts: JobFacts
     history: HistoryPage
-    now: datetime
-    with_payloads: bool
     urls: JobUrls
     query: dict[str, Any]
     _values: dict[Any, dict[str, Any]] = field(default_factory=dict)  # By step name or event number.
     _replies: dict[str, dict[str, Any]] = field(default_factory=dict)
+    _prompts: dict[str, str] = field(default_factory=dict)  # By request ID.
+
+    def __post_init__(self) -> None:
+        self.job, self.now, self.with_payloads = self.facts.job, self.facts.now, self.facts.with_payloads
 
     def build(self) -> tuple[list[TimelineEntry], dict[str, Any]]:
         """Return the rows, and the labels of the time axis with the links to other pages."""
@@ -168,7 +174,9 @@ class Timeline:
         """Yield a span for everything that happened in the page's time range."""
         job, history = self.job, self.history
         since, dates = job.started_at or job.inserted_at, self._date_errors()
-        steps, working_since = trace_steps(history, since, [at for _at, at in dates if at], until)
+        steps, working_since = trace_steps(
+            history, self.facts.approvals, since, [at for _at, at in dates if at], until
+        )
         yield from steps
         others = [Span("queued", "", None, job.inserted_at, job.inserted_at, job.started_at or until)]
         began: datetime | None = job.started_at
@@ -185,16 +193,16 @@ class Timeline:
             others.append(Span("running", "", None, until, working_since if is_known else None, until))
         elif job.state == "succeeded":
             others.append(Span("succeeded", "", None, until, began, until))
-        hidden = {CHILDREN_SIGNAL, STATE_SIGNAL, *history.approvals}
+        hidden = {CHILDREN_SIGNAL, STATE_SIGNAL, *self.facts.approvals}
         signals = [row for row in reversed(history.signals) if row["name"] not in hidden]
-        answers = self._find_answers(history.approvals)  # They are shown with their steps.
+        answers = self._find_answers(self.facts.approvals)  # They are shown with their steps.
         points: list[tuple[str, Any, datetime]] = [
             *(("event", row, row["inserted_at"]) for row in history.events),
             *(("signal", row, row["inserted_at"]) for row in signals),
             *(("action", one, one.action_time) for one in reversed(history.actions) if one not in answers),
         ]
         others += (Span(kind, "", source, at or since, end=at) for kind, source, at in points)
-        for kind, jobs in ("child", history.children.sample), ("enqueued", history.enqueued):
+        for kind, jobs in ("child", history.children), ("enqueued", history.enqueued):
             for one in jobs:
                 at = one.inserted_at
                 others.append(Span(kind, one.kind, one, at, at, one.finished_at or self.now))
@@ -208,6 +216,7 @@ class Timeline:
         steps = read_step_values(self.job.pk, numbers["step"], with_payloads=self.with_payloads)
         events = read_event_values(self.job.pk, numbers["event"], with_payloads=self.with_payloads)
         self._values = {**steps, **events}
+        self._prompts = self.facts.read_prompts(map(get_request_id, steps))
         self._replies = read_replies(self.job, list(steps.values())) if self.with_payloads else {}
 
     def _describe(self, span: Span) -> TimelineEntry:
@@ -215,14 +224,14 @@ class Timeline:
         return replace(entry, time=format_time(span.end and span.at, self.now))
 
     def _describe_folded(self, row: list[Span]) -> TimelineEntry:
-        kind, series, children = row[0].kind, row[0].series, self.history.children
+        kind, series = row[0].kind, row[0].series
         if (kind, series) == ("step", OTHER_STEPS):
             entry = TimelineEntry(text=_("Other steps"), tone="run")
         elif kind == "step":
             text, tone = describe_series(series, [span.source["name"] for span in row])
             entry = TimelineEntry(text=text, tone=tone)
         elif kind in ("child", "enqueued"):
-            counts = format_state_counts(Counter(span.source.state for span in row))
+            counts = format_state_counts(Counter(span.source.display_state for span in row))
             entry = replace(self._describe(row[0]), link=format_html("{} {}", format_name(series), counts))
         elif (kind, series) == ("error", "cancelled"):
             entry = self._describe(row[-1])
@@ -231,7 +240,8 @@ class Timeline:
         else:
             labels = {"error": _("Failed attempts"), "signal": _("Signals"), "action": _("Actions")}
             entry = TimelineEntry(text=labels[kind], tone="bad" if kind == "error" else "wait")
-        has_more = {"child": children.total > len(children.sample), "event": self.history.older_events}
+        has_more_children = self.facts.children.total > len(self.history.children)
+        has_more = {"child": has_more_children, "event": self.history.older_events}
         count = str(DisplayCount(len(row), has_more=has_more.get(kind, False)))
         return replace(entry, count=count, url=self._url(row=_get_key(row), p=None))
 
@@ -239,7 +249,7 @@ class Timeline:
         return TimelineEntry(key="queued", text=_("Queued"))
 
     def _running(self, _source: None) -> TimelineEntry:
-        name = self.history.running_step
+        name = self.facts.running_step
         text = format_html(_("Running step {name}"), name=format_name(name)) if name else _("Running")
         return TimelineEntry(key="running", text=text, tone="run")
 
@@ -309,7 +319,7 @@ class Timeline:
             return replace(
                 entry, text=text, payload=self._payload(stored, url, lambda data: unwrap(decode(data)))
             )
-        description = describe_internal_step(name, stored["content"], self.now)
+        description = describe_internal_step(name, stored["content"], self.now, self._prompts)
         until, finished_at = get_until(row), self.job.finished_at
         if name.startswith(SLEEP) and until and finished_at and finished_at < until:
             description = describe_unfinished_sleep(name, until, self.now)

@@ -9,7 +9,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, SuspiciousOperation
-from django.db.models import BinaryField, Case, Exists, F, OuterRef, Q, When
+from django.db.models import BinaryField, Case, Exists, F, Q, When
 from django.db.models.functions import Length
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -20,25 +20,31 @@ from django_belay._api import legacy
 from django_belay._api.formatting import format_number
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
-from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
-from django_belay.admin.error_display import get_cause, get_last_error
-from django_belay.admin.formatting import get_now, job_badge
+from django_belay.admin.error_display import get_cause
+from django_belay.admin.formatting import HTML, job_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
-from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
+from django_belay.admin.payload import Payload, build_payload, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.names import job_scope
 from django_belay.db import describe_absent_owner
 from django_belay.exceptions import BelayError, Unavailable
-from django_belay.models import Job, Signal, retrying_condition
+from django_belay.explanation.errors import get_last_error
+from django_belay.explanation.facts import JobFacts, get_running_storage, starts_with
+from django_belay.explanation.states import get_label, with_display_state
+from django_belay.explanation.status import StatusSummary
+from django_belay.explanation.times import get_now
+from django_belay.explanation.values import decode
+from django_belay.models import Job, Signal, Step
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import (
     DIVERGED,
     ENQUEUED_JOBS,
     FIRST_KEY,
+    HIDDEN_STEPS,
     STATE_SIGNAL,
     Place,
     Trait,
@@ -47,16 +53,8 @@ from django_belay.records.reserved import (
 from django_belay.records.step_history import read_divergences
 
 from .buttons import JobButtons
-from .limits import describe_obstacle
-from .queries import (
-    PAYLOADS,
-    HistoryPage,
-    get_running_storage,
-    load_payload_text,
-    read_history_page,
-    signal_key,
-)
-from .status import StatusSummary, get_columns, get_summary, read_dependencies
+from .queries import HistoryPage, load_payload_text, read_history_page, signal_key
+from .summary import get_columns, get_summary
 from .timeline import Timeline, build_row_payload
 
 #: Larger results are linked instead of being loaded with the page.
@@ -153,33 +151,28 @@ class JobDetailAdmin(JobListAdmin):
             model for model in ("job", "queue", "cron") if has_perm(request, f"view_{model}")
         )
         urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
-        now = get_now()
         numbers = {
             name: parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events", "p")
         }
         query = {name: value for name, value in {**numbers, "row": request.GET.get("row")}.items() if value}
         back, before = numbers["back"] or 0, numbers["events"]
-        history = read_history_page(job, back=back, events_before=before, with_payloads=with_payloads)
-        dependencies = read_dependencies(job)
-        status = StatusSummary(
-            job=job, history=history, now=now, obstacle=describe_obstacle(job, now), dependencies=dependencies
-        )
-        timeline = Timeline(
-            job=job, history=history, now=now, with_payloads=with_payloads, urls=urls, query=query
-        )
+        facts = JobFacts(job=job, now=get_now(), with_payloads=with_payloads)
+        history = read_history_page(facts, back=back, events_before=before)
+        timeline = Timeline(facts=facts, history=history, urls=urls, query=query)
         entries, pages = timeline.build()
         links, latest_id = _link_continuations(job, urls)
         leading, other = JobButtons(
-            request=request, job=job, now=now, history=history, latest_id=latest_id
+            request=request, facts=facts, history=history, latest_id=latest_id
         ).build()
         cause = get_cause(error, with_payloads=with_payloads) if (error := get_last_error(job)) else None
         progress, published = _published(job, history, urls) if with_payloads else (None, None)
         return {
             "job": job,
             "badge": job_badge(job),
-            "status": status.get_messages(),
+            "state_label": get_label(job.display_state),
+            "status": StatusSummary(facts, HTML).get_messages(),
             "dependencies": [
-                urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
+                urls.job_link(member, member.wf_name or member.kind) for member in facts.dependencies.pending
             ],
             "cause": cause,
             "last_error": cause and cause.message,  # For templates that override the page.
@@ -188,7 +181,7 @@ class JobDetailAdmin(JobListAdmin):
             "leading_buttons": leading,
             "other_buttons": other,
             "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,
-            "summary": get_summary(job, history, now, urls) + links,
+            "summary": get_summary(facts, history, urls) + links,
             "with_payloads": with_payloads,
             "payloads": _payloads(job, published, urls) if with_payloads else (),
             "unread": timeline.build_unread(),
@@ -211,7 +204,7 @@ def _link_continuations(job: Any, urls: JobUrls) -> tuple[list[tuple[str, str]],
         (_("Continuation of"), urls.link(str(pk), "job_change", pk)) for pk in earlier[-1:]
     ]
     links += [(_("Next continuation"), urls.link(str(pk), "job_change", pk)) for pk in later[:-1][:1]]
-    for latest in Job.objects.filter(pk__in=later[-1:]).only("state"):
+    for latest in with_display_state(Job.objects.filter(pk__in=later[-1:]).only("state")):
         return [*links, (_("Latest continuation"), urls.job_link(latest, str(latest.pk)))], latest.pk
     return links, None
 
@@ -220,16 +213,14 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     """Load the job. If payloads are allowed, annotate ``result_size`` and, if small, ``result_content``."""
     if job_id >= 2**63:
         return None
-    queryset = Job.objects.select_related("parent").defer("result", *(f"parent__{name}" for name in PAYLOADS))
-    has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
+    queryset = with_display_state(Job.objects.defer("result"))
     queryset = queryset.annotate(
+        has_steps=Exists(Step.objects.filter(job_id=job_id).exclude(starts_with(HIDDEN_STEPS))),
         is_erased=Q(input=ERASED),
         has_continued=Q(result=CONTINUED),
         divergences=Signal.objects.filter(scope=job_scope(job_id), name=DIVERGED).values("payload"),
         enqueued_ids=Signal.objects.filter(scope=job_scope(job_id), name=ENQUEUED_JOBS).values("payload"),
         is_continuation=Q(meta__has_key=FIRST_KEY),
-        is_retrying=retrying_condition(),
-        needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),
     )
     if with_payloads:
         is_short = When(result_size__lte=MAX_RESULT_BYTES, then=F("result"))

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 from math import inf
 from typing import Any, Final
 
-from django_belay.admin.timers import get_until
 from django_belay.contract.names import is_reserved
+from django_belay.explanation.timers import get_until
 from django_belay.records.reserved import ANSWER, AWAIT, CHILDREN_WAIT, REQUEST
 from django_belay.records.step_history import read_duration, without_until
 
@@ -52,7 +52,11 @@ class Span:
 
 
 def trace_steps(
-    history: HistoryPage, since: datetime, stops: Sequence[datetime], until: datetime
+    history: HistoryPage,
+    approvals: Collection[str],
+    since: datetime,
+    stops: Sequence[datetime],
+    until: datetime,
 ) -> tuple[list[Span], datetime | None]:
     """Return the spans of a page's steps and waits, and when the job began the work that follows them.
 
@@ -67,7 +71,7 @@ def trace_steps(
         name, at = row["name"], row["inserted_at"] or at
         if stops and working_since and any(working_since < stop < at for stop in stops):
             working_since = None
-        if get_request_id(name) in history.approvals and not name.startswith((REQUEST, ANSWER)):
+        if get_request_id(name) in approvals and not name.startswith((REQUEST, ANSWER)):
             continue  # The request and its answer have spans of their own.
         is_internal, call = is_reserved(name), without_until(name)
         span = Span("step", _NUMBER.sub("*", call), row, at, end=at)
@@ -93,7 +97,7 @@ def trace_steps(
                     wait.source = row
                     continue
         spans.append(span)
-    child_ends = [child.finished_at for child in history.children.sample if child.finished_at]
+    child_ends = [child.finished_at for child in history.children if child.finished_at]
     for wait, after in pairwise(spans):
         # A wait for child jobs has no outcome, and neither has one that lost a race.
         if wait.source["name"].startswith(CHILDREN_WAIT):

@@ -7,7 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from django_belay.admin.detail.queries import count_states, read_most_urgent
+from django_belay.explanation.states import (
+    count_states,
+    get_display_state,
+    read_most_urgent,
+    with_display_state,
+)
 from django_belay.models import Job
 
 #: Maximum number of jobs loaded. In larger graphs, the jobs in the most urgent states are loaded.
@@ -37,8 +42,8 @@ class Node:
 
     @property
     def state(self) -> str | None:
-        """The state of the node's jobs, or ``None`` for a missing dependency."""
-        return self.jobs[0].state if self.jobs else None
+        """The display state of the node's jobs, or ``None`` for a missing dependency."""
+        return get_display_state(self.jobs[0]) if self.jobs else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +52,7 @@ class JobGraph:
 
     Attributes:
         edges: Pairs of node keys, from dependency to dependent or from parent to child.
-        counts: Job counts by state, including jobs that were not loaded.
+        counts: Job counts by display state, including jobs that were not loaded.
         is_truncated: Whether some jobs were not loaded.
     """
 
@@ -66,7 +71,7 @@ def read_workflow(workflow_id: str) -> JobGraph:
     members = Job.objects.in_workflow(workflow_id)
     counts = count_states(members)
     is_truncated = sum(counts.values()) > MAX_NODES
-    in_order = members.only(*COLUMNS).order_by("id")
+    in_order = with_display_state(members).only(*COLUMNS).order_by("id")
     jobs = read_most_urgent(members, COLUMNS, MAX_NODES) if is_truncated else list(in_order)
     # If a name is duplicated, the newest job wins, as it does in settlement.
     key_by_name = {job.wf_name: str(job.pk) for job in jobs if job.wf_name}
@@ -88,7 +93,7 @@ def read_workflow(workflow_id: str) -> JobGraph:
 def read_tree(root: Job) -> JobGraph:
     """Load a job and its descendants, level by level."""
     by_id = {root.pk: root}
-    counts: Counter[str] = Counter([root.state])
+    counts: Counter[str] = Counter([get_display_state(root)])
     generation, is_truncated = [root.pk], False
     for _depth in range(MAX_DEPTH):
         children = Job.objects.filter(parent_id__in=generation)

@@ -12,9 +12,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
-from django_belay.admin.formatting import format_elapsed
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
+from django_belay.explanation.states import get_display_state, get_label
+from django_belay.explanation.times import format_elapsed
 from django_belay.models import JobState
 
 from .layout import Line, Position, arrange
@@ -104,7 +105,7 @@ def _box(node: Node, now: datetime) -> Box:
         )
     job, count = node.jobs[0], len(node.jobs)
     known = job.state if job.state in JobState.values else "unknown"
-    state = str(JobState(job.state).label) if known == job.state else sanitize(job.state)[:NOTE_LENGTH]
+    state = sanitize(get_label(get_display_state(job)))[:NOTE_LENGTH]
     if count > 1:
         kind = sanitize(job.kind)
         text = ngettext("%(count)s job", "%(count)s jobs", count) % {"count": format_number(count)}

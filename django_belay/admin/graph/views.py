@@ -15,12 +15,16 @@ from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import format_number
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
-from django_belay.admin.detail.queries import get_urgency
-from django_belay.admin.detail.status import format_state_counts
-from django_belay.admin.formatting import format_cost, format_elapsed, get_now, state_badge
+from django_belay.admin.detail.summary import format_state_counts
+from django_belay.admin.formatting import format_cost, job_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
-from django_belay.contract.state import INCOMPLETE
+from django_belay.explanation.states import (
+    count_unfinished,
+    get_urgency,
+    with_display_state,
+)
+from django_belay.explanation.times import format_elapsed, get_now
 from django_belay.models import Job
 
 from .members import JobGraph, condense, read_tree, read_workflow
@@ -66,7 +70,7 @@ class JobGraphAdmin(BelayModelAdmin):
 
     def tree_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
         self.require_view_permission(request)
-        job = Job.objects.filter(pk=job_id).first() if job_id < 2**63 else None
+        job = with_display_state(Job.objects.filter(pk=job_id)).first() if job_id < 2**63 else None
         if job is None:
             raise Http404(_("Job not found."))
         title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
@@ -125,7 +129,7 @@ class JobGraphAdmin(BelayModelAdmin):
         return {
             "id": job.pk,
             "job": _job_link(job, is_tree),
-            "state": state_badge(job.state),
+            "state": job_badge(job),
             "kind": sanitize(job.kind),
             "dependencies": names[:MAX_DEPENDENCIES],
             "more": _format_overflow(len(names), MAX_DEPENDENCIES),
@@ -144,7 +148,7 @@ def _workflow_buttons(request: HttpRequest, graph: JobGraph) -> Iterator[dict[st
     buttons = []
     if counts.get("failed") or counts.get("cancelled"):
         buttons.append(("retry", "failed" if counts.get("failed") else "cancelled", _("Retry workflow")))
-    if INCOMPLETE.intersection(counts):
+    if count_unfinished(counts):
         buttons.append(("cancel", "unfinished", _("Cancel workflow")))
     for action, state, label in buttons:
         if ACTIONS[action].is_allowed(request):

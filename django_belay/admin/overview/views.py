@@ -24,17 +24,18 @@ from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
-    format_relative,
     format_tokens,
+    job_badge,
     schedule_badge,
     schedule_expression,
-    state_badge,
     time_tag,
     tone_badge,
 )
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
+from django_belay.explanation.states import with_display_state
+from django_belay.explanation.times import format_relative
 from django_belay.inspection.recent import (
     RecentOutcomes,
     recent_outcomes,
@@ -199,7 +200,10 @@ def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, di
         if schedule.last_slot is not None:
             last |= Q(cron_name=schedule.name, cron_slot=schedule.last_slot)
     jobs = (
-        {job.cron_name: job for job in Job.objects.filter(last).only("state", "kind", "cron_name")}
+        {
+            job.cron_name: job
+            for job in with_display_state(Job.objects.filter(last).only("state", "kind", "cron_name"))
+        }
         if last
         else {}
     )
@@ -229,7 +233,7 @@ def _last_run(schedule: Schedule, last: Job | None, now: datetime) -> str:
     at = schedule.last_slot
     if at is None:
         return _("never")
-    job = link(state_badge(last.state), page_url("job_change", last.pk)) if last else ""
+    job = link(job_badge(last), page_url("job_change", last.pk)) if last else ""
     return format_html("{} {}", time_tag(format_relative(at, now), at), job)
 
 

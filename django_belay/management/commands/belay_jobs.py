@@ -7,13 +7,14 @@ from itertools import chain, islice, product
 from typing import Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
+from django.utils import translation
 
 from django_belay import bulk, client, failures
 from django_belay._api import control
-from django_belay._api.extension_jobs import find_extension, format_attempts
+from django_belay._api.extension_jobs import format_attempts
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
-from django_belay.contract.money import Budget, format_amount
+from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
@@ -21,6 +22,7 @@ from django_belay.handles import JobHandle
 from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
+from django_belay.management.job_report import format_report
 from django_belay.management.output import PrintingCommand
 from django_belay.parsing import clean, parse_ids, parse_money
 from django_belay.records.messages import has_continued
@@ -65,7 +67,10 @@ class Command(PrintingCommand):
             help="Only jobs with a lower id. Use it to get the next page.",
         )
         output.add_format(list_parser)
-        show_parser = actions.add_parser("show", help="Show a job with its steps and events.")
+        show_parser = actions.add_parser(
+            "show",
+            help="Show where a job is, why, and what to do next, followed by its data, errors, steps and events.",
+        )
         show_parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
         output.add_format(show_parser)
         fork_parser = actions.add_parser("fork", help="Enqueue a copy of a job that keeps its first steps.")
@@ -119,29 +124,18 @@ class Command(PrintingCommand):
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        job = output.job_as_json(handle.job)
         steps, events = handle.steps(), client.get_events(handle.job.id, limit=MAX_EVENTS)
         if self.format != "text":
+            job = output.job_as_json(handle.job)
             self.stdout.write(output.dump({"job": job, "steps": steps, "events": events}))
             return
-        for name, value in output.summarize_task(job).items():
-            self.stdout.write(f"{name:<18} {output.printable(value)}")
-        if steps:
-            self.stdout.write("\nSteps:")
-            rows = [(step.seq, step.name, format_amount(step.usd), step.tokens, step.value) for step in steps]
-            output.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
-        if events:
-            self.stdout.write("\nEvents:")
-            extension = find_extension(handle.job.kind)
-            stream = [
-                (
-                    event.seq,
-                    event.inserted_at,
-                    (extension and extension.describe_event(event.payload)) or event.payload,
-                )
-                for event in events
-            ]
-            output.write_table(self.stdout, ("seq", "at", "payload"), stream)
+        if not wait_for_index():
+            arguments.warn(
+                self.stderr, "The journal's index is behind, so the explanation may be incomplete."
+            )
+        with translation.override("en"):  # The rest of the output is not translated.
+            for line in format_report(handle.job, steps, events):
+                self.stdout.write(line)
 
     def _fork(self, options: dict[str, Any]) -> None:
         fork = client.fork(

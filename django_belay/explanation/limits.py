@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
 from django_belay._api.elixir import find_elixir_queues
-from django_belay.admin.payload import format_name
 from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
 from django_belay.engine.liveness import get_worker_status
@@ -19,24 +17,25 @@ from django_belay.problems.metrics import Worker
 from django_belay.problems.rates import is_exhausted, read_units_spent
 from django_belay.registry import registry
 
-from .queries import get_running_storage
+from .facts import get_running_storage
+from .style import Style
 
 
-def describe_obstacle(job: Job, now: datetime) -> str:
+def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
     """Return a sentence about the pause or limit that holds a job back, or an empty string."""
     is_due = job.state == "ready" if job.ready_at is None else job.ready_at <= now
     if not (job.state == "ready" or (job.state == "awaiting" and is_due)):
         return ""
     try:
-        info, name = queues.get(job.queue), format_name(job.queue)
+        info, name = queues.get(job.queue), style.name(job.queue)
         if info.is_paused:
             return _("The queue is paused, so no jobs will start.")
         if _is_unknown(job, now):
-            return format_html(_("No running worker of queue {queue} knows this kind of job."), queue=name)
+            return style.format(_("No running worker of queue {queue} knows this kind of job."), queue=name)
         if is_due and _is_at_concurrency_limit(job, info.effective, now):
-            return format_html(_("Queue {queue} has reached its concurrency limit."), queue=name)
+            return style.format(_("Queue {queue} has reached its concurrency limit."), queue=name)
         if is_due and _is_at_rate_limit(job, info.effective.limits):
-            return format_html(_("Queue {queue} has reached its rate limit."), queue=name)
+            return style.format(_("Queue {queue} has reached its rate limit."), queue=name)
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         pass
     return ""
@@ -53,7 +52,9 @@ def _is_unknown(job: Job, now: datetime) -> bool:
 
 def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:
     limit, partition = options.limits.global_limit, options.limits.partition
-    running = Job.objects.running().filter(queue=job.queue, lease_until__gt=now).order_by()
+    running = (
+        Job.objects.using(job._state.db).running().filter(queue=job.queue, lease_until__gt=now).order_by()
+    )
     if partition is None:
         return limit is not None and running.count() >= limit
     keys = [partition.get_key(data) for data in running.values_list(partition.column, flat=True)[:MAX_LIMIT]]

@@ -1,0 +1,40 @@
+"""Read a job's ``errors`` column, including entries written by other SDKs."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
+from django_belay.models import Job
+
+#: The errors that a retry repeats until the job's code matches its step history again.
+MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
+
+
+def get_errors(job: Job) -> list[dict[str, Any]]:
+    """Return the job's errors as dicts, oldest first. Other values are wrapped as ``{"error": value}``.
+
+    A list longer than ``MAX_ENTRIES`` is truncated the same way as when this SDK stores errors.
+    """
+    errors = job.errors if isinstance(job.errors, list) else []
+    if len(errors) > MAX_ENTRIES:
+        newest = errors[2 - MAX_ENTRIES :]
+        errors = [errors[0], {OMITTED: len(errors) - len(newest) - 1}, *newest]
+    return [entry if isinstance(entry, dict) else {"error": entry} for entry in errors]
+
+
+def is_backing_off(job: Job) -> bool:
+    """Return whether the job is ready again because its latest attempt failed."""
+    errors = get_errors(job)
+    return job.state == "ready" and bool(job.attempt and errors) and errors[-1].get("attempt") == job.attempt
+
+
+def get_last_error(job: Job) -> dict[str, Any]:
+    """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
+    errors = get_errors(job)
+    return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
+
+
+def has_error(job: Any, *classes: str) -> bool:
+    """Return whether the last error of a model instance or a row is one of these exceptions of django_belay."""
+    return get_last_error(job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]

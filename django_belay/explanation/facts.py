@@ -1,0 +1,253 @@
+"""The stored facts that explain a job's state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
+from datetime import datetime
+from functools import cached_property, reduce
+from operator import or_
+from typing import Any, Final
+
+from django.db.models import Count, Q, Sum
+from django.db.models.functions import Length
+
+from django_belay.contract.job import RunStatus
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.db import storage_for_client
+from django_belay.engine.liveness import find_running_step
+from django_belay.exceptions import BelayError
+from django_belay.models import Event, Job, Signal, Step
+from django_belay.records import cleanup
+from django_belay.records.compensations import DECLARED
+from django_belay.records.debounce import is_debounced
+from django_belay.records.handled_error import HandledError
+from django_belay.records.reserved import (
+    ANSWER,
+    DIVERGED,
+    ENQUEUED_JOBS,
+    FAILED,
+    REQUEST,
+    SHARING,
+    STATE_SIGNAL,
+    WAIT_LIST,
+)
+from django_belay.records.shared_budget import get_ancestors
+from django_belay.records.shared_compensations import SHARED
+from django_belay.storage.base import Storage
+
+from .handled_errors import read_handled_error
+from .requests import find_prompts, unanswered_requests
+from .states import count_states, count_unfinished, read_most_urgent, with_display_state
+from .values import MAX_INTERNAL_BYTES
+
+#: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
+MAX_NAME_LOOKUPS: Final = 200
+#: Maximum number of names or jobs in a list.
+MAX_LISTED: Final = 20
+
+#: The signals that a run writes to its own job's scope.
+_OWN_SIGNALS: Final = (STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dependencies:
+    """The status of a held job's dependencies.
+
+    Attributes:
+        pending: Dependencies that have not succeeded, most urgent first.
+        missing: Names of dependencies that no longer exist. They keep the job held indefinitely.
+    """
+
+    counts: Mapping[str, int] = field(default_factory=dict)
+    pending: Sequence[Job] = ()
+    missing: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChildSummary:
+    """The number of a job's children in each display state, and their total cost."""
+
+    counts: Mapping[str, int]
+    spent_usd_micros: int
+
+    @property
+    def total(self) -> int:
+        return sum(self.counts.values())
+
+    @property
+    def pending(self) -> int:
+        return count_unfinished(self.counts)
+
+
+@dataclass(kw_only=True)
+class JobFacts:
+    """A reader that loads each fact on first use, in a fixed number of queries, from the job's database.
+
+    Attributes:
+        job: A model instance with the annotations ``display_state``, ``has_steps``, ``is_erased``,
+            ``is_continuation`` and ``has_continued``.
+        with_payloads: Whether the prompts of approval requests may be read.
+    """
+
+    job: Any
+    now: datetime
+    with_payloads: bool
+
+    @cached_property
+    def approvals(self) -> frozenset[str]:
+        """The IDs of the job's approval requests."""
+        return frozenset(name.removeprefix(REQUEST) for name in self.record_names if name.startswith(REQUEST))
+
+    @cached_property
+    def needs_approval(self) -> bool:
+        """Whether the job is waiting and has a request that is unanswered."""
+        job = self.job
+        is_waiting = job.state == "awaiting" and (job.ready_at is None or job.ready_at > self.now)
+        if not (is_waiting and self.approvals):
+            return False
+        return unanswered_requests().using(job._state.db).filter(job_id=job.pk).exists()
+
+    def read_prompts(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the prompt of each name that is the ID of an approval request, if payloads may be read."""
+        records = [REQUEST + name for name in self.approvals.intersection(names)]
+        if not (records and self.with_payloads):
+            return {}
+        steps = self._steps.alias(size=Length("value")).filter(name__in=records, size__lte=MAX_INTERNAL_BYTES)
+        return find_prompts(steps.values_list("name", "value"))
+
+    @cached_property
+    def awaited(self) -> Sequence[str]:
+        """The names of the signals that the job's await columns stand for."""
+        name = self.job.await_name
+        if name != ANY_SIGNAL:
+            return [name] if name else []
+        return sorted(self._signals.filter(name=WAIT_LIST).values_list("payload", flat=True).first() or ())
+
+    @cached_property
+    def markers(self) -> frozenset[str]:
+        """The names of the steps that prevent an ordinary retry."""
+        return self.record_names.intersection(cleanup.NOT_RESUMABLE)
+
+    @cached_property
+    def handled(self) -> HandledError | None:
+        """What the job's exception handler did, if only that prevents a retry."""
+        return read_handled_error(self.job) if cleanup.UNDONE in self.markers else None
+
+    @cached_property
+    def last_step(self) -> str | None:
+        """The name of the last of the job's own steps that finished."""
+        names = (
+            self._steps.exclude(name__startswith="$").order_by("-seq", "-name").values_list("name", flat=True)
+        )
+        return next(iter(names[:1]), None)
+
+    @cached_property
+    def running_step(self) -> str | None:
+        """The step that the job's worker last reported, unless it has finished since."""
+        job = self.job
+        if job.state != "running" or job.lease_until is None or job.lease_until <= self.now:
+            return None
+        with suppress(BelayError):  # Do not wait for the journal to have an owner.
+            name = find_running_step(get_running_storage().list_nodes(), job.pk, job.leased_by)
+            if name and not self._steps.filter(name__in=(name, FAILED + name)).exists():
+                return name
+        return None
+
+    @cached_property
+    def last_activity(self) -> datetime | None:
+        """When the job last became due, started, or wrote a step, an event or a published value.
+
+        The renewal of a lease does not count, because a worker also renews the lease of a job that hangs.
+        """
+        from_others = starts_with((ANSWER, SHARING))
+        events = Event.objects.using(self.job._state.db).filter(job_id=self.job.pk)
+        timestamps = [
+            self.job.started_at,
+            self.job.ready_at,
+            *self._steps.exclude(from_others).order_by("-seq").values_list("inserted_at", flat=True)[:1],
+            *events.order_by("-seq").values_list("inserted_at", flat=True)[:1],
+            *self._signals.filter(name__in=_OWN_SIGNALS).values_list("inserted_at", flat=True),
+        ]
+        return max(filter(None, timestamps), default=None)
+
+    @cached_property
+    def children(self) -> ChildSummary:
+        children = with_display_state(self._jobs.children_of(self.job.pk)).order_by()
+        groups = children.values("display_state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros"))
+        return ChildSummary(
+            counts={group["display_state"]: group["count"] for group in groups},
+            spent_usd_micros=sum(group["spent"] or 0 for group in groups),
+        )
+
+    @cached_property
+    def dependencies(self) -> Dependencies:
+        job = self.job
+        if job.state != "held" or not job.workflow_id or not job.wf_deps:
+            return Dependencies()
+        members = self._jobs.in_workflow(job.workflow_id).exclude(pk=job.pk)
+        by_name = len(job.wf_deps) <= MAX_NAME_LOOKUPS
+        if by_name:
+            members = members.filter(wf_name__in=job.wf_deps)
+        counts = count_states(members)
+        unmet = members.exclude(state="succeeded")
+        pending = read_most_urgent(unmet, ("id", "kind", "state", "wf_name"), MAX_LISTED)
+        missing: list[str] = []
+        if by_name:
+            existing = set(members.values_list("wf_name", flat=True))
+            missing = [name for name in job.wf_deps if name not in existing]
+        return Dependencies(counts=counts, pending=pending, missing=missing)
+
+    @cached_property
+    def turn_holder_id(self) -> int | None:
+        """The ID of the job that a held serial job is waiting for."""
+        job = self.job
+        if job.state != "held" or job.workflow_id is not None or is_debounced(job.unique_key):
+            return None
+        with suppress(BelayError):  # Do not wait for the journal to have an owner.
+            holder_id = get_running_storage().find_turn_holder(job.pk)
+            return None if holder_id == job.pk else holder_id
+        return None
+
+    @cached_property
+    def exhausted_ancestor(self) -> Job | None:
+        """The earliest job that shares its budget with this one and has exceeded it."""
+        ancestors = self._jobs.filter(pk__in=get_ancestors(self.job)).defer(
+            "input", "meta", "result", "errors"
+        )
+        return next(filter(is_over_budget, ancestors.order_by("pk")), None)
+
+    @cached_property
+    def record_names(self) -> frozenset[str]:
+        """The names of the records of approval requests, compensations and the cleanup's progress."""
+        wanted = starts_with((REQUEST, DECLARED, SHARED, *cleanup.NOT_RESUMABLE))
+        return frozenset(self._steps.filter(wanted).values_list("name", flat=True))
+
+    @property
+    def _jobs(self) -> Any:
+        return Job.objects.using(self.job._state.db)
+
+    @property
+    def _steps(self) -> Any:
+        return Step.objects.using(self.job._state.db).filter(job_id=self.job.pk)
+
+    @property
+    def _signals(self) -> Any:
+        return Signal.objects.using(self.job._state.db).filter(scope=job_scope(self.job.pk))
+
+
+def starts_with(prefixes: Sequence[str]) -> Q:
+    """Return the condition for records whose name has one of the prefixes."""
+    return reduce(or_, (Q(name__startswith=prefix) for prefix in prefixes))
+
+
+def is_over_budget(job: Job) -> bool:
+    return RunStatus(**{column.name: getattr(job, column.name) for column in fields(RunStatus)}).over_budget
+
+
+def get_running_storage() -> Storage:
+    """Return the storage backend, without starting an owner for a journal that has none."""
+    client = storage_for_client()
+    return client.outbox.running_owner if client.outbox else client.storage

@@ -1,0 +1,58 @@
+"""Read approval requests from the step history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models.functions import Concat, Substr
+from django.utils.translation import gettext as _
+
+from django_belay.models import Step
+from django_belay.records.reserved import ANSWER, FAILED, REQUEST
+from django_belay.records.step_history import unwrap
+
+from .values import decode
+
+#: Maximum characters of a prompt that stands for its request in a sentence.
+MAX_PROMPT: Final = 120
+
+
+def unanswered_requests() -> QuerySet[Any]:
+    """Return the records of approval requests without an outcome, with each request's ID as ``call``.
+
+    This reads only step names. ``approvals.pending()`` also omits requests that have timed out or whose
+    enclosing step has finished.
+    """
+    names = Q()
+    for prefix in (ANSWER, FAILED):
+        names |= Q(name=Concat(Value(prefix), OuterRef("call"), output_field=TextField()))
+    requests: QuerySet[Any] = (
+        Step.objects.filter(name__startswith=REQUEST)
+        .annotate(call=Substr("name", len(REQUEST) + 1, output_field=TextField()))
+        .filter(~Exists(Step.objects.filter(names, job_id=OuterRef("job_id"))))
+        .order_by()
+    )
+    return requests
+
+
+def find_prompts(records: Iterable[tuple[str, bytes | None]]) -> dict[str, str]:
+    """Return the prompts among the names and values of steps, by request ID. Erased requests have none."""
+    prompts = {}
+    for name, value in records:
+        match unwrap(decode(value)) if name.startswith(REQUEST) else None:
+            case {"prompt": str(prompt)} if prompt.strip():
+                prompts[name.removeprefix(REQUEST)] = prompt
+    return prompts
+
+
+def quote_prompt(prompt: str) -> str:
+    """Return the start of a prompt on one line, in quotation marks."""
+    line = " ".join(prompt.split())
+    return _("“%(prompt)s”") % {"prompt": line if len(line) <= MAX_PROMPT else f"{line[: MAX_PROMPT - 1]}…"}
+
+
+def label_step(name: str, prompts: Mapping[str, str]) -> str:
+    """Return a step's name, followed by its prompt if it is an approval request."""
+    return f"{name} {quote_prompt(prompts[name])}" if name in prompts else name

@@ -1,0 +1,248 @@
+"""The sentences that say where a job is and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_belay._api.extension_jobs import find_extension
+from django_belay._api.formatting import format_number
+from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
+from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.contract.state import STATES
+from django_belay.records.debounce import is_debounced, is_next
+from django_belay.records.fork import failed_steps
+from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
+
+from . import handled_errors
+from .errors import MISMATCHES, get_last_error, has_error, is_backing_off
+from .facts import MAX_LISTED, JobFacts
+from .limits import describe_obstacle
+from .requests import label_step, quote_prompt
+from .states import count_unfinished
+from .style import Style
+from .timers import find_timer
+from .times import format_elapsed, format_relative, is_infinite
+
+
+class StatusSummary:
+    """A builder for the status messages of a job, with one method per state.
+
+    ``obstacle`` describes the pause or limit of the queue that holds the job back, if any.
+    """
+
+    def __init__(self, facts: JobFacts, style: Style) -> None:
+        self.facts, self.style = facts, style
+        self.job, self.now = facts.job, facts.now
+        self.obstacle = describe_obstacle(self.job, self.now, style)
+
+    def get_messages(self) -> list[str]:
+        """Return the status messages, most important first."""
+        if self.job.state not in STATES:
+            return [_("Unknown state. It may have been set by another SDK.")]
+        sentences = list(getattr(self, f"_{self.job.state}")())
+        sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
+        if self.facts.handled and self.job.state in ("failed", "cancelled"):
+            sentences += [
+                handled_errors.explain(self.facts.handled, self.style),
+                handled_errors.describe_retry_hint(self.style),
+            ]
+        elif self.facts.markers and self.job.state in ("failed", "cancelled"):
+            sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
+        elif has_error(self.job, *MISMATCHES):
+            sentences.append(
+                _(
+                    "If the code has changed, revert the change before the next attempt. "
+                    "A fork repeats the chosen step and every later one."
+                )
+            )
+        if self.job.is_erased:
+            sentences.append(_("The payload was erased, so the job cannot run again."))
+        return sentences
+
+    def _describe_step(self) -> str:
+        """Name the step that is running or that failed, or else the last step that finished."""
+        error, is_under_way = get_last_error(self.job), self.job.state in ("ready", "running")
+        if name := self.facts.running_step:
+            text = _("It is in step {name}.")
+        elif error and (name := next(reversed(failed_steps(self.job)), None)):
+            text = _("The error was raised in step {name}.")
+        elif has_error(self.job, *MISMATCHES):
+            return ""  # The replay stopped at an earlier step, which the error names.
+        elif (error or is_under_way) and (name := self.facts.last_step):
+            text = _("The last step that finished is {name}.")
+        else:
+            return ""
+        return self.style.format(
+            text, name=self.style.name(label_step(name, self.facts.read_prompts([name])))
+        )
+
+    def _ready(self) -> Iterator[str]:
+        due = self.job.ready_at or self.job.inserted_at
+        if due > self.now:
+            yield self._describe_delay(due)
+        elif self.obstacle:
+            yield self.style.format(_("Due since {when}."), when=self._when(due))
+        else:
+            text = _("Due since {when}. Waiting for a worker on queue {queue}.")
+            yield self.style.format(text, when=self._when(due), queue=self.style.name(self.job.queue))
+        if is_debounced(self.job.unique_key) and self.job.started_at is None:
+            yield _("The job is debounced. Another call replaces its arguments and can postpone it.")
+
+    def _describe_delay(self, due: datetime) -> str:
+        """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
+        when = self._when(due)
+        timer = find_timer(self.job)
+        if timer and timer.startswith(RETRY):
+            step = self.style.name(timer.removeprefix(RETRY).rpartition(":")[0])
+            return self.style.format(_("Waiting until {when} to retry step {name}."), name=step, when=when)
+        # The end of a sleep is not the due time if the job was rescheduled, and is unreadable if another SDK stored it.
+        if timer or self.job.display_state == "sleeping":
+            return self.style.format(_("Sleeping until {when}."), when=when)
+        if is_backing_off(self.job):
+            text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
+            return self.style.format(text, number=self.job.attempt, when=when)
+        if self.job.started_at is None:
+            return self.style.format(_("Scheduled for {when}."), when=when)
+        return self.style.format(_("Snoozed until {when}."), when=when)
+
+    def _awaiting(self) -> Iterator[str]:
+        job, until = self.job, self.job.ready_at
+        if job.await_name == CHILDREN_SIGNAL:
+            children = self.facts.children
+            text = ngettext(
+                "Waiting for {pending} of {total} child job.", "Waiting for {pending} of {total} child jobs.",
+                children.total,
+            )  # fmt: skip
+            yield self.style.format(
+                text, pending=format_number(children.pending), total=format_number(children.total)
+            )
+            return
+        if job.await_name in (ANY_SIGNAL, MESSAGE_SIGNAL):
+            yield self.style.format(_("Waiting for {things}."), things=self._describe_awaited())
+            if until is not None and not is_infinite(until):
+                yield self.style.format(_("Next deadline: {when}."), when=self._when(until))
+            return
+        [name] = self._label_waits([job.await_name or "?"]).values()
+        is_approval = job.await_name in self.facts.approvals
+        if until is None or is_infinite(until):
+            text = (
+                _("Waiting for approval {name} with no timeout.")
+                if is_approval
+                else _("Waiting for signal {name} with no timeout.")
+            )
+            yield self.style.format(text, name=name)
+        elif until > self.now:
+            text = (
+                _("Waiting for approval {name} until {when}.")
+                if is_approval
+                else _("Waiting for signal {name} until {when}.")
+            )
+            yield self.style.format(text, name=name, when=self._when(until))
+        else:
+            text = (
+                _("The wait for approval {name} timed out at {when}. The job is due to resume.")
+                if is_approval
+                else _("The wait for signal {name} timed out at {when}. The job is due to resume.")
+            )
+            yield self.style.format(text, name=name, when=self._when(until))
+        if job.await_scope and job.await_scope != job_scope(job.pk):
+            yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(job.await_scope))
+
+    def _describe_awaited(self) -> str:
+        """List the signals, approvals, messages and child jobs, any of which resumes the job."""
+        names = self.facts.awaited or ["?"]
+        reserved = {MESSAGE_SIGNAL: _("a message"), CHILDREN_SIGNAL: _("its child jobs")}
+        things = []
+        for name, label in self._label_waits(names[:MAX_LISTED]).items():
+            text = _("approval {name}") if name in self.facts.approvals else _("signal {name}")
+            things.append(reserved.get(name) or self.style.format(text, name=label))
+        if len(names) > MAX_LISTED:
+            things.append("…")
+        return self.style.join(" " + _("or") + " ", things)
+
+    def _label_waits(self, names: Sequence[str]) -> dict[str, str]:
+        """Format the names of awaited signals. An approval's prompt replaces its name."""
+        prompts = self.facts.read_prompts(names)
+        return {
+            name: self.style.name(quote_prompt(prompts[name]) if name in prompts else name) for name in names
+        }
+
+    def _held(self) -> Iterator[str]:
+        if is_next(self.job.unique_key):
+            yield _("The job is debounced. It will start after the current run has finished.")
+            return
+        if self.job.workflow_id is None:
+            yield _("The job is serial. It will start after the earlier jobs with its key have finished.")
+            return
+        dependencies = self.facts.dependencies
+        if dependencies.missing:
+            names = ", ".join(self.style.text(name) for name in dependencies.missing[:MAX_LISTED])
+            text = _("This job cannot start because these dependencies no longer exist: {names}.")
+            yield self.style.format(text, names=names)
+        remaining = count_unfinished(dependencies.counts)
+        if remaining or not dependencies.missing:
+            text = ngettext(
+                "Waiting for {count} dependency to finish.",
+                "Waiting for {count} dependencies to finish.",
+                remaining,
+            )
+            yield self.style.format(text, count=format_number(remaining))
+
+    def _paused(self) -> Iterator[str]:
+        yield _("Frozen by an operator. Unfreeze the job to resume it.")
+        if self.job.await_name:
+            text = _("Once unfrozen, it will wait for {things}.")
+            yield self.style.format(text, things=self._describe_awaited())
+
+    def _running(self) -> Iterator[str]:
+        job = self.job
+        worker = self.style.name((job.leased_by or "?").partition(":")[0])
+        if job.lease_until is not None and job.lease_until > self.now:
+            text = _("Attempt {number} is running on {worker}.")
+            yield self.style.format(text, number=job.attempt, worker=worker)
+        else:
+            when = self._when(job.lease_until)
+            text = _(
+                "The lease held by worker {worker} expired at {when}. Any running worker will reclaim the job."
+            )
+            yield self.style.format(text, worker=worker, when=when)
+        if job.cancel_requested:
+            yield _(
+                "Cancellation requested. The job will stop at its next step, unless it is interrupted first."
+            )
+        if last := self.facts.last_activity:
+            yield self.style.format(_("Last activity: {ago}."), ago=format_relative(last, self.now))
+
+    def _succeeded(self) -> Iterator[str]:
+        job = self.job
+        duration = format_elapsed(job, self.now)
+        if job.has_continued:
+            text = _("Continued as a new job at {when}.")
+        elif not duration:
+            text = _("Succeeded at {when}.")
+        else:
+            text = _("Succeeded at {when}, {duration} after it first started.")
+        yield self.style.format(text, when=self._when(self.job.finished_at), duration=duration)
+
+    def _failed(self) -> Iterator[str]:
+        text = ngettext(
+            "Failed at {when}, after {count} attempt.",
+            "Failed at {when}, after {count} attempts.",
+            self.job.attempt,
+        )
+        yield self.style.format(text, when=self._when(self.job.finished_at), count=self.job.attempt)
+        has_attempts_left = self.job.attempt < self.job.max_attempts and not find_extension(self.job.kind)
+        if has_attempts_left and "type" in get_last_error(self.job):
+            yield _("The job had attempts left, but this error was final.")
+        if self.job.is_dismissed:
+            yield _("The failure was dismissed, so it no longer counts as a problem.")
+
+    def _cancelled(self) -> Iterator[str]:
+        yield self.style.format(_("Cancelled at {when}."), when=self._when(self.job.finished_at))
+
+    def _when(self, timestamp: datetime | None) -> str:
+        return "?" if timestamp is None else self.style.timestamp(timestamp, self.now)

@@ -1,0 +1,49 @@
+"""Read the end times of recorded sleeps and step backoffs."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from django.db.models import F, Q
+
+from django_belay.contract import envelope
+from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.models import Job, Step
+from django_belay.records.reserved import RETRY, SLEEP
+from django_belay.records.step_history import unwrap
+
+from .times import parse_timestamp
+from .values import decode
+
+#: The number of a job's latest sleeps and backoffs that are searched for the one that it waits for.
+MAX_TIMERS: Final = 100
+
+
+def get_until(row: dict[str, Any]) -> datetime | None:
+    """Return the end of a sleep or of a step's backoff, from a row whose ``content`` is the stored value."""
+    if row["content"] is None or envelope.is_etf(bytes(row["content"])):
+        return None
+    value = unwrap(decode(row["content"]))
+    return parse_timestamp(value.get("until") if isinstance(value, dict) else value)
+
+
+def is_due_at(row: dict[str, Any], due: datetime) -> bool:
+    """Return whether a sleep or a backoff ends at ``due``, which the journal stores in milliseconds."""
+    until = get_until(row)
+    return until is not None and abs(until - due) < timedelta(milliseconds=1)
+
+
+def find_timer(job: Job) -> str | None:
+    """Return the name of the sleep or backoff that ends when a ready job is due."""
+    if job.state != "ready" or job.ready_at is None or job.started_at is None:
+        return None
+    is_timer = Q(name__startswith=SLEEP) | Q(name__startswith=RETRY)
+    timers = Step.objects.using(job._state.db).filter(is_timer, job_id=job.pk).order_by("-seq")
+    rows = timers.values("name", content=F("value"))[:MAX_TIMERS]
+    return next((row["name"] for row in rows if is_due_at(row, job.ready_at)), None)
+
+
+def would_wait_again(job: Job) -> bool:
+    """Return whether a job waits for child jobs or for a recorded time, which making it due does not change."""
+    return (job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL) or find_timer(job) is not None

@@ -1,0 +1,121 @@
+"""``belay_jobs show`` says where a job is and why, and prints commands that work when they are pasted."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pytest
+from django.test import override_settings
+from django.utils import translation
+
+from django_belay import Budget, Cost, approvals, client, job, step
+from django_belay.testing import drain
+from tests.integration.commands.test_jobs import command
+from tests.integration.storage.test_db import ReplicaRouter
+
+pytestmark = pytest.mark.django_db
+
+broken: set[str] = set()
+
+
+@pytest.fixture(autouse=True)
+def break_everything() -> None:
+    broken.update(("send", "book"))
+
+
+@step(cost=Cost(usd="0.40"))
+def work(name: str) -> str:
+    if name in broken:
+        broken.remove(name)
+        raise LookupError(f"cannot {name}")
+    return name.upper()
+
+
+@job(kind="shown.program", max_attempts=1)
+def program(ctx, case: str) -> str:
+    work("prepare")
+    match case:
+        case "fail":
+            work("send")
+        case "sleep":
+            ctx.sleep("nap", 3600)
+        case "snooze" if "send" in broken:
+            broken.remove("send")
+            ctx.snooze(3600)
+        case "signal":
+            ctx.wait_signal("it's paid")
+        case "approval":
+            approvals.request("Ship order 7?")
+        case "compensate":
+            ctx.on_abort(work, "undo")
+            work("book")
+        case "child":
+            ctx.call(program, "fail")
+    return work("finish")
+
+
+def start(case: str, **options) -> int:
+    job_id: int = program.using(**options).enqueue(case).id
+    drain()
+    return job_id
+
+
+def show(job_id: int) -> str:
+    return command("belay_jobs", "show", job_id)
+
+
+def list_commands(text: str) -> list[list[str]]:
+    return [shlex.split(line) for line in re.findall(r"^  python manage\.py (.*)", text, re.M)]
+
+
+def test_failed_job_is_explained_before_its_data():
+    job_id = start("fail")
+    parts = [
+        f"Job {job_id} (shown.program): failed\nFailed at ",
+        "The error was raised in step work#2.",
+        f"python manage.py belay_jobs retry {job_id}\n",
+        "$0.40",
+        '{"case": "fail"}',
+        "LookupError: cannot send",
+        "Traceback",
+        "work#1  $0.40",
+    ]
+    with translation.override("de"), override_settings(DATABASE_ROUTERS=[ReplicaRouter()]):
+        text = show(job_id)
+    assert re.match(".*".join(map(re.escape, parts)), text, re.S), text
+    assert "micros" not in text
+
+
+@pytest.mark.parametrize(
+    ("case", "options", "reason"),
+    [
+        ("fail", {}, "after 1 attempt"),
+        ("snooze", {}, "scheduled\nSnoozed until"),
+        ("signal", {}, "Waiting for signal it's paid with no timeout."),
+        ("approval", {}, "Waiting for approval “Ship order 7?” with no timeout."),
+        ("none", {"budget": Budget(usd="0.70")}, "$0.80 of $0.70"),
+        ("compensate", {}, "can be forked but not retried"),
+    ],
+)
+def test_first_command_lets_the_work_finish(case, options, reason):
+    text = show(start(case, **options))
+    assert reason in text
+    command(*list_commands(text)[0])
+    drain()
+    [finished] = client.list_jobs(kind=program.kind, states=["succeeded"])
+    text = show(finished.id)
+    assert re.search(r'Result +"FINISH"', text)
+    assert "Next:" not in text
+
+
+def test_sleep_cannot_be_skipped():
+    text = show(job_id := start("sleep"))
+    assert "(shown.program): sleeping\nSleeping until" in text
+    assert list_commands(text) == [["belay_jobs", "cancel", str(job_id)]]
+
+
+def test_parent_leads_to_its_failed_child():
+    job_id = start("child")
+    [[name, *arguments]] = list_commands(show(job_id))
+    assert re.search(f"Parent +{job_id}.*cannot send", command(name, *arguments), re.S)
