@@ -40,7 +40,7 @@ from django_belay.storage.base import Storage
 
 from .handled_errors import read_handled_error
 from .requests import find_prompts, unanswered_requests
-from .states import count_states, count_unfinished, read_most_urgent, with_display_state
+from .states import count_states, count_unfinished, read_most_urgent, split_ready
 from .values import MAX_INTERNAL_BYTES
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
@@ -175,10 +175,10 @@ class JobFacts:
 
     @cached_property
     def children(self) -> ChildSummary:
-        children = with_display_state(self._jobs.children_of(self.job.pk)).order_by()
-        groups = children.values("display_state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros"))
+        children = self._jobs.children_of(self.job.pk).order_by()
+        groups = children.values("state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros"))
         return ChildSummary(
-            counts={group["display_state"]: group["count"] for group in groups},
+            counts=split_ready({group["state"]: group["count"] for group in groups}, children),
             spent_usd_micros=sum(group["spent"] or 0 for group in groups),
         )
 

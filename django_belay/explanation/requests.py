@@ -47,10 +47,10 @@ def find_prompts(records: Iterable[tuple[str, bytes | None]]) -> dict[str, str]:
     return prompts
 
 
-def quote_prompt(prompt: str) -> str:
+def quote_prompt(prompt: str, limit: int = MAX_PROMPT) -> str:
     """Return the start of a prompt on one line, in quotation marks."""
     line = " ".join(prompt.split())
-    return _("“%(prompt)s”") % {"prompt": line if len(line) <= MAX_PROMPT else f"{line[: MAX_PROMPT - 1]}…"}
+    return _("“%(prompt)s”") % {"prompt": line if len(line) <= limit else f"{line[: limit - 1]}…"}
 
 
 def label_step(name: str, prompts: Mapping[str, str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -59,7 +60,21 @@ def get_label(state: str) -> str:
 
 def count_states(jobs: QuerySet[Any]) -> dict[str, int]:
     """Return the number of jobs in each display state."""
-    return dict(with_display_state(jobs).order_by().values_list("display_state").annotate(Count("pk")))
+    return split_ready(dict(jobs.order_by().values_list("state").annotate(Count("pk"))), jobs)
+
+
+def split_ready(counts: Mapping[str, int], jobs: QuerySet[Any]) -> dict[str, int]:
+    """Turn the counts of the stored states of ``jobs`` into counts of display states.
+
+    This is a separate query, because PostgreSQL would estimate a lookup of steps for every job in any state.
+    """
+    result = Counter(counts)
+    if result["ready"]:
+        delayed = with_display_state(jobs.filter(state="ready", ready_at__gt=conf.clock().now())).order_by()
+        for state, count in delayed.values_list("display_state").annotate(Count("pk")):
+            result["ready"] -= count
+            result[state] += count
+    return {state: count for state, count in result.items() if count > 0}
 
 
 def count_unfinished(counts: Mapping[str, int]) -> int:

@@ -18,13 +18,15 @@ from django_belay.admin.formatting import format_time, format_timestamp
 from django_belay.admin.payload import format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
-from django_belay.explanation.requests import MAX_PROMPT, quote_prompt
+from django_belay.explanation.requests import quote_prompt
 from django_belay.explanation.times import parse_timestamp
 from django_belay.explanation.values import decode
 from django_belay.records.reserved import ANSWER, MESSAGE_SIGNAL, REQUEST, SLEEP
 from django_belay.records.step_history import plain_value
 
 NO_VALUE: Final = object()
+#: Maximum characters of a prompt in a row, which must leave room for the decision.
+MAX_ROW_PROMPT: Final = 36
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +77,7 @@ def describe_internal_step(
     if data is not None and not envelope.is_etf(bytes(data)):
         kind, _colon, rest = name.removeprefix("$").partition(":")
         if name.startswith((REQUEST, ANSWER)) and rest in prompts:
-            rest = quote_prompt(prompts[rest])
+            rest = quote_prompt(prompts[rest], MAX_ROW_PROMPT)
         description = _DESCRIBERS[kind](rest, value, now) if kind in _DESCRIBERS else None
         if description is not None:
             return description
@@ -193,7 +195,7 @@ def _patch(name: str, value: Any, now: datetime) -> StepDescription | None:
 def _approval(name: str, value: Any, now: datetime) -> StepDescription:
     text = format_html(_("Requested approval {name}"), name=format_name(name))
     prompt = value.get("prompt", value) if isinstance(value, dict) else value
-    is_shown_in_full = isinstance(prompt, str) and name == quote_prompt(prompt) and len(prompt) <= MAX_PROMPT
+    is_shown_in_full = isinstance(prompt, str) and name == quote_prompt(prompt, len(prompt))
     return StepDescription(text=text, tone="wait", value=NO_VALUE if is_shown_in_full else prompt)
 
 
