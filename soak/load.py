@@ -285,6 +285,9 @@ def main(argv: list[str] | None = None) -> int:
             connection.execute("VACUUM ANALYZE belay_jobs")
         worker = start_worker("--processes", str(args.processes))
         try:
+            while len(children(worker.pid)) < args.processes:
+                assert worker.poll() is None, "The worker has exited."
+                time.sleep(0.1)
             sampler = Sampler(
                 dsn,
                 worker.pid,

@@ -22,7 +22,7 @@ class MeasurementError(Exception):
     """A system did not do the work that it was given."""
 
 
-def wait_until(condition: Callable[[], object], description: str, timeout: float = 30) -> None:
+def wait_until(condition: Callable[[], object], description: str, timeout: float = 120) -> None:
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:

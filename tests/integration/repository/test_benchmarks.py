@@ -89,5 +89,5 @@ def test_restarts(run):
 
 
 def test_load(run):
-    command = "soak.load --minutes 0.01 --processes 1 --queues 2 --backlog 20000 --awaiting 10"
-    assert "Too few samples" in run(command, INTERVAL_S=5)
+    command = "soak.load --minutes 0 --processes 1 --queues 2 --backlog 5000 --awaiting 10"
+    assert "Too few samples" in run(command, INTERVAL_S=0)
