@@ -1,8 +1,12 @@
-"""Static checks that only ``django_belay/_compat/`` uses the internals of Django, psycopg and CPython."""
+"""Static checks that only ``django_belay/_compat/`` uses the internals of Django, psycopg and CPython.
+
+The exceptions are in ``INTROSPECTING_MODULES``.
+"""
 
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,6 +41,43 @@ EXEMPT = {
     "_create_task_sender": "Celery's",
     "_make_query_filter": "django-admin-rangefilter's",
 }
+
+#: The modules outside ``_compat/`` that inspect code objects, frames or the garbage collector. What they find can
+#: change with any version of Python, so this list may only shrink. A module that moves keeps its entry.
+INTROSPECTING_MODULES = {
+    "_api/saved_models.py",
+    "contract/error_entry.py",
+    "engine/durable/calls/recorded_time.py",
+    "engine/durable/calls/unawaited.py",
+    "engine/durable/cleanup/cancellation.py",
+    "engine/durable/cleanup/cleanup_code.py",
+    "engine/durable/cleanup/handlers.py",
+    "engine/durable/cleanup/stack.py",
+    "engine/durable/concurrency/dependencies.py",
+    "engine/durable/concurrency/tasks.py",
+    "engine/durable/history/hidden_state.py",
+    "engine/durable/history/streams.py",
+    "engine/execution/finishing.py",
+    "engine/launcher.py",
+    "engine/legacy/middleware.py",
+    "engine/legacy/recorded_time.py",
+    "engine/worker/forkserver.py",
+    "testing/_interruptions.py",
+    "testing/_isolation.py",
+    "testing/_variables.py",
+}
+#: The attributes and functions that inspect. Formatting a stack or tuning the collector does not count.
+INTROSPECTION = re.compile(
+    r"""
+    __code__ | __closure__ | co_\w+
+    | f_(back|builtins|code|globals|lasti|lineno|locals|trace) | tb_(frame|lasti)
+    | (ag|cr|gi)_(await|code|frame|yieldfrom)
+    | _getframe | currentframe | getclosurevars | get(asyncgen|coroutine|generator)locals
+    | get_instructions | Bytecode
+    | get_objects | get_referents | get_referrers | getrefcount | getweakrefcount
+    """,
+    re.VERBOSE,
+)
 
 
 def is_private(name: str) -> bool:
@@ -100,15 +141,36 @@ def find_violations(sources: dict[str, str]) -> list[str]:
     ]
 
 
-@pytest.mark.slow
-def test_only_compat_modules_use_internals() -> None:
+def introspects(source: str) -> bool:
+    for node in ast.walk(ast.parse(source)):
+        name = node.name if isinstance(node, ast.alias) else used_name(node)
+        if INTROSPECTION.fullmatch(name):
+            return True
+    return False
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[str, str]:
+    """Return the source of each module that is not a compatibility module, by its path in the package."""
     files = {path.relative_to(PACKAGE).as_posix(): path for path in PACKAGE.rglob("*.py")}
-    sources = {
+    return {
         file: path.read_text(encoding="utf-8")
         for file, path in files.items()
         if not file.startswith(("_compat/", "contrib/celery/_compat.py"))
     }
+
+
+@pytest.mark.slow
+def test_only_compat_modules_use_internals(sources: dict[str, str]) -> None:
     assert find_violations(sources) == []
+
+
+@pytest.mark.slow
+def test_only_the_listed_modules_inspect_code_frames_or_the_collector(sources: dict[str, str]) -> None:
+    found = {file for file, source in sources.items() if introspects(source)}
+    new, stale = sorted(found - INTROSPECTING_MODULES), sorted(INTROSPECTING_MODULES - found)
+    assert not new, f"Do without introspection in these modules, or move it to _compat/: {new}"
+    assert not stale, f"Remove these modules from INTROSPECTING_MODULES: {stale}"
 
 
 @pytest.mark.parametrize(
@@ -128,3 +190,22 @@ def test_only_compat_modules_use_internals() -> None:
 )
 def test_use_of_internals_is_detected(source: str, is_caught: bool) -> None:
     assert bool(find_violations({"example.py": source})) == is_caught
+
+
+@pytest.mark.parametrize(
+    ("source", "is_caught"),
+    [
+        ("function.__code__", True),
+        ("getattr(code, 'co_qualname', None)", True),
+        ("frame.f_locals", True),
+        ("error.__traceback__.tb_frame", True),
+        ("coroutine.cr_await", True),
+        ("gc.get_referents(value)", True),
+        ("from sys import getrefcount as count", True),
+        ("gc.freeze()", False),
+        ("traceback.format_stack(frame)", False),
+        ("os.statvfs(path).f_bavail", False),
+    ],
+)
+def test_introspection_is_detected(source: str, is_caught: bool) -> None:
+    assert introspects(source) == is_caught
