@@ -96,6 +96,7 @@ POSITIONAL_FORMS: dict[int | str | None, str] = {"?": "[{}]", "*": "[{} ...]", "
 class Argument(NamedTuple):
     spelling: str
     description: str
+    is_positional: bool
 
 
 class Usage(NamedTuple):
@@ -132,7 +133,11 @@ def commands_page() -> str:
 
 def _describe_subcommands(subcommands: list[Usage], common: list[Argument]) -> Iterator[str]:
     """List the subcommands with their own arguments, and then the arguments that several of them take."""
-    shared = {one: names for one, names in _takers(subcommands).items() if len(names) > 1 or one in common}
+    shared = {
+        one: names
+        for one, names in _takers(subcommands).items()
+        if one in common or (len(names) > 1 and not one.is_positional)
+    }
     for sub in subcommands:
         yield f"* `{sub.synopsis}`: {sub.description}"
         yield from (f"    {item}" for item in _items([one for one in sub.arguments if one not in shared]))
@@ -203,7 +208,7 @@ def _usage(name: str, description: str, parser: argparse.ArgumentParser) -> Usag
         for action in actions
         if not action.option_strings
     ]
-    arguments = [Argument(_spelling(action), _help(action)) for action in actions]
+    arguments = [Argument(_spelling(action), _help(action), not action.option_strings) for action in actions]
     return Usage(name, " ".join([name, *positionals]), _sentence(description), arguments)
 
 

@@ -345,6 +345,6 @@ def test_webhook_is_processed_once(site):
     site.wait_for("ann@example.com: Receipt")
     site.wait_until_idle()
     assert site(f"deliver({event})") == 204
-    assert site("[job.state for job in client.list_jobs(kinds=['webhooks.process_event'])]") == ["succeeded"]
+    assert site("[job.state for job in client.list_jobs(kind='webhooks.process_event')]") == ["succeeded"]
     assert site.requests() == ["ann@example.com: Receipt"]
     assert site(f"Order.objects.get(pk={order}).status") == "paid"

@@ -131,3 +131,20 @@ def test_documented_grants_suffice_with_all_tables_published(project):
         assert project.sql("SELECT id FROM belay_jobs") == []
     finally:
         project.sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def test_documented_statement_leaves_a_copy_nothing_to_run(project):
+    page = (ROOT / "docs/how-to/postgresql.md").read_text()
+    statement = re.search(r"```sql\n(TRUNCATE.*?)```", page, re.S)[1]
+    project.create(JOBS)
+    project.python("""
+        from django_belay import schedules
+
+        add.enqueue().signal("go")
+        schedules.put("often", "* * * * *", add)
+    """)
+    project.sql(statement)
+    project.python("add.enqueue()")
+    project.work()
+    assert project.sql("SELECT id, state FROM belay_jobs") == [(2, "succeeded")]
+    assert "often" not in project.manage("belay_cron", "list").stdout

@@ -57,7 +57,7 @@ class Command(output.PrintingCommand):
         )
         for flag, text in (
             ("--strict", "Never exceed the rate limit in any interval of its period."),
-            ("--per-key", "Give each partition key a strict rate limit of its own."),
+            ("--per-key", "Give each partition a strict rate limit of its own."),
         ):
             put.add_argument(flag, action="store_const", const=True, help=text)
         put.add_argument(
