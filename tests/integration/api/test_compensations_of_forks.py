@@ -13,7 +13,7 @@ from django_belay import client, step
 from django_belay._api.enqueue import insert_rows
 from django_belay._api.fork import prepare_fork
 from django_belay.db import storage_for_client, storage_for_worker
-from django_belay.engine.durable.cleanup.ownership import claim_compensations
+from django_belay.engine.durable.cleanup.ownership import take_compensations
 from django_belay.exceptions import InvalidInput
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.storage.base import NewStep
@@ -217,11 +217,11 @@ def test_only_one_of_two_jobs_that_leave_together_compensates(clock):
 
         def get_steps(self, job_id):
             if next(self.reads) == 3:
-                claimed.extend(claim_compensations(storage, fork.id, clock.now()))
+                claimed.extend(take_compensations(storage, fork.id, clock.now()))
             return storage.get_steps(job_id)
 
-    assert (claim_compensations(Interleaved(), original.id, clock.now()), len(claimed)) == ([], 1)
-    assert claim_compensations(storage, fork.id, clock.now()) == claimed
+    assert (take_compensations(Interleaved(), original.id, clock.now()), len(claimed)) == ([], 1)
+    assert take_compensations(storage, fork.id, clock.now()) == claimed
 
 
 @pytest.mark.postgres
@@ -236,4 +236,4 @@ def test_compensations_do_not_start_before_a_fork_has_committed(transactional_db
             cleanup.start()
             wait_until_blocked(connection.connection, cleanup)
         cleanup.join()
-        assert claim_compensations(storage, original.id, clock.now()) == []
+        assert take_compensations(storage, original.id, clock.now()) == []
