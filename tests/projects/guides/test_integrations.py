@@ -157,7 +157,7 @@ def test_testing(guide):
                 raise ConnectionError
     """
     settings = 'ROOT_URLCONF = "urls"\nEMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"'
-    files = {"urls.py": urls, "shop/payments.py": "def refund(order_id): raise NotImplementedError"}
+    files = {"urls.py": urls, "shop/payments.py": "def refund(order_id, key): raise NotImplementedError"}
     guide.open("testing.md", files=files, jobs=jobs, settings=settings, worker=False)
     assert "Ran 1 test" in guide.project.manage("test", "shop.tests").stderr
     with (guide.project.path / "shop/test_jobs.py").open("a") as tests:

@@ -109,7 +109,14 @@ def test_retries(guide):
             calls.append(order_id)
             raise ConnectionError
     """
-    files = {"shop/errors.py": errors, "shop/warehouse.py": warehouse}
+    crm = """
+        import httpx2 as httpx
+
+        def put_contact(status):
+            request = httpx.Request("PUT", "https://crm.example")
+            return httpx.Response(status, headers={"Retry-After": "3600"}, request=request)
+    """
+    files = {"shop/errors.py": errors, "shop/warehouse.py": warehouse, "shop/crm.py": crm}
     guide.open("retries.md", files=files, jobs=jobs, settings=WITH_BODIES, worker=False)
     guide.execute("""
         from django.conf import settings
@@ -129,6 +136,14 @@ def test_retries(guide):
     assert guide("[count_calls(one) for one in variants]") == [6, 22, 1]
     assert guide("[count_calls(one, STEP_DEFAULTS={}) for one in variants]") == [4, 20, 1]
     assert guide("count_calls(step_gives_up), count_calls(job_gives_up)") == [4, 1]
+
+    guide.execute("""
+        pushes = [push_contact.enqueue(status) for status in (400, 429, 503)]
+        drain(limit=3)
+        _, limited, _ = pushes = [handle.refresh().job for handle in pushes]
+    """)
+    assert guide("[push.state for push in pushes]") == ["failed", "ready", "ready"]
+    assert guide("(limited.ready_at - limited.inserted_at).total_seconds()") >= 3600
 
     guide.project.start_worker()
     guide.execute("""

@@ -164,6 +164,16 @@ def test_commands(guide, project):
 
         @job
         def export(customer=""): ...
+
+        @job(max_attempts=1)
+        def abort(ctx, customer):
+            ctx.on_abort(forget, customer)
+            raise ValueError
+
+        from django_belay import step
+
+        @step
+        def forget(customer): ...
     """
     queues = "BELAY['QUEUES'] = dict.fromkeys(['default', 'mail', 'ai', 'slow'], 1)"
     guide.open("commands.md", jobs=jobs, settings=queues, worker=False)
@@ -205,8 +215,12 @@ def test_commands(guide, project):
 
     guide.execute("get_job(7).cancel()")
     assert select("input::text LIKE '%%Ada%%'", 7, 8, 9) == [True] * 3
+    guide.execute("get_job(8).fork(); abort.enqueue('Ada')")
+    project.work()
+    holders = "SELECT count(*) FROM belay_jobs j WHERE j::text LIKE '%%Ada%%'"
+    assert project.sql(holders) == [(7,)]  # Jobs 6 to 9, the fork, the aborted job and its cleanup job
     guide.run_next()
-    assert select("input::text LIKE '%%Ada%%'", 7, 8, 9) == [False] * 3
+    assert project.sql(holders) == [(0,)]
 
 
 def test_deploy_allows_for_the_slowest_shutdown():
