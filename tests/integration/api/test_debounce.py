@@ -375,7 +375,7 @@ def test_command(reindex):
 
 @pytest.mark.parametrize(
     "debounce",
-    [True, -1, "5", float("inf"), 10**9, {"delay": 1}, Debounce(1, key=""), Debounce(5, max_delay=4)],
+    [True, -1, "soon", float("inf"), 10**9, {"delay": 1}, Debounce(1, key=""), Debounce(5, max_delay=4)],
     ids=str,
 )
 def test_invalid_option(debounce):
