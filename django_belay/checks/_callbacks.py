@@ -56,15 +56,20 @@ def _check_constant_key(job: JobDefinition, option: str, key: str) -> Iterator[c
     parameters = {*job.codec.parameters, *job.codec.call_signature.parameters}
     names = [name for name in dict.fromkeys([key, *_PLACEHOLDER.findall(key)]) if name in parameters]
     if names:
-        placeholders = [f"{{{name}}}" for name in names]
-        example = key if "{" in key else ":".join([job.kind, *placeholders])  # All kinds share their keys.
+        example = key if "{" in key else _suggest_key(job, option, names)
         yield checks.Warning(
             f"The key {key!r} in the {option} option of job {job.kind!r} is a constant, so all calls share it, "
             f"whatever their {' and '.join(names)}.",
-            hint=f"To get a key per call, use a function as the key: lambda {', '.join(names)}: f{example!r}. "
+            hint=f"To make the key depend on the arguments, use a function: lambda {', '.join(names)}: f{example!r}. "
             "If all calls should share the key, silence this check.",
             id="belay.W043",
         )
+
+
+def _suggest_key(job: JobDefinition, option: str, names: list[str]) -> str:
+    """Return the text of an f-string. All kinds share their keys, which only serial and partition keys should do."""
+    prefix = job.kind if option in ("unique", "debounce") else ":".join(names)
+    return ":".join([prefix, *(f"{{{name}}}" for name in names)])
 
 
 def check_failure_handler(job: JobDefinition, handler: JobDefinition) -> Iterator[checks.CheckMessage]:

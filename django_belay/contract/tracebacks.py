@@ -8,6 +8,7 @@ are kept in order of importance for as long as they fit. A line such as ``[12 li
 from __future__ import annotations
 
 import re
+import sys
 import traceback
 from bisect import bisect_left
 from collections import defaultdict
@@ -21,6 +22,8 @@ from django_belay.utils.masking import mask_and_truncate, mask_secrets
 #: The bytes that are kept from the start and the end of a long message or frame.
 _HEAD_BYTES: Final = 500
 _TAIL_BYTES: Final = 250
+#: Of a longer part, only the start and the end are searched for secrets, because the rest is not kept.
+_MAX_MASKED_BYTES: Final = 16_384
 #: More parts than this never fit.
 _MAX_PARTS: Final = 100
 
@@ -48,7 +51,7 @@ _RANKS: Final = {_Role.TEXT: 0, _Role.PROJECT: 0, _Role.ORIGIN: 1, _Role.BOUNDAR
 
 def format_traceback(error: BaseException, *, max_bytes: int) -> str:
     """Return an exception's traceback in at most ``max_bytes``, with likely secrets masked."""
-    chunks = traceback.format_exception(error)
+    chunks = traceback.format_exception(error, limit=sys.maxsize)  # The limit overrides sys.tracebacklimit.
     text = "".join(chunks)
     if _size(text) > max_bytes or _size(mask_secrets(text)) > max_bytes:
         text = _abridge(_split(chunks), max_bytes)
@@ -73,14 +76,18 @@ def _abridge(parts: Sequence[str], max_bytes: int) -> str:
         return _size(_join(shortened, set(candidates[:count]))) > max_bytes
 
     count = bisect_left(range(1, len(candidates) + 1), True, key=is_too_long)
-    return _join(shortened, set(candidates[:count]))
+    kept = set(candidates[:count])
+    # The last message gets the bytes that are left. The end of a long one, such as a program's output, has the cause.
+    spare_bytes = max(0, max_bytes - _size(_join(shortened, kept)))
+    shortened[-1] = _shorten(parts[-1], tail_bytes=_TAIL_BYTES + spare_bytes)
+    return _join(shortened, kept)
 
 
 def _sort_by_importance(parts: Sequence[str]) -> list[int]:
     """Return the indexes of the parts, most important first. The engine's frames are left out.
 
-    Among parts of one role, those in the middle matter least. The last ones, which belong to the exception that
-    failed the job, count double.
+    Among parts of one role, those in the middle matter least. Two are kept from the end for each one from the start,
+    because the last ones belong to the exception that failed the job.
     """
     by_role: dict[_Role, list[int]] = defaultdict(list)
     owners = [None, *map(_find_owner, parts), None]
@@ -118,14 +125,16 @@ def _get_role(previous: str | None, owner: str | None, following: str | None) ->
     return _Role.LIBRARY if previous == owner == following else _Role.BOUNDARY
 
 
-def _shorten(part: str) -> str:
+def _shorten(part: str, tail_bytes: int = _TAIL_BYTES) -> str:
     """Mask a part's secrets, and remove the middle of a long one."""
-    if _size(part) <= _HEAD_BYTES + _TAIL_BYTES:
-        return mask_secrets(part)
-    masked = mask_and_truncate(part, max_bytes=_HEAD_BYTES)
+    if _size(part) <= _MAX_MASKED_BYTES:
+        part = mask_secrets(part)
+    if _size(part) <= _HEAD_BYTES + tail_bytes:
+        return part
+    head = mask_and_truncate(part, max_bytes=_HEAD_BYTES)
     # Mask a longer excerpt first, in case a secret's name is far from its end.
-    end = mask_and_truncate(part, max_bytes=16 * _TAIL_BYTES, keep_end=True)
-    return f"{masked}\n{mask_and_truncate(end, max_bytes=_TAIL_BYTES, keep_end=True)}"
+    end = mask_and_truncate(part, max_bytes=_MAX_MASKED_BYTES // 4, keep_end=True)
+    return f"{head}\n{mask_and_truncate(end, max_bytes=tail_bytes, keep_end=True)}"
 
 
 def _join(parts: Sequence[str], kept: Collection[int]) -> str:

@@ -32,10 +32,8 @@ def apply_committed(connection: Any, open_storage: Callable[[], object]) -> None
     savepoint = find_callers_savepoint(connection)
     if savepoint is None:  # The operations of the open block cannot be told from earlier ones.
         return
-    if (
-        not savepoint and connection.in_atomic_block and connection.get_rollback()
-    ):  # A block without a savepoint has failed.
-        return
+    if not savepoint and connection.in_atomic_block and connection.get_rollback():
+        return  # A block without a savepoint has failed.
     while operations := list_pending_operations(connection, outside=savepoint):
         if any(operation.is_running for operation in operations):
             return  # It is using the storage, and later operations must not overtake it.

@@ -5,7 +5,7 @@ the facts of ``ExpiredJob``.
 
 For example, suppose that succeeded jobs are kept for a day and failed jobs for a week. A child succeeds on Monday, and
 its parent then fails. The child expires on Tuesday, but a retry of the parent would read its result, so it is needed.
-On the next Monday the parent expires and is deleted, and the same sweep then deletes the child.
+On the next Monday the parent expires and is deleted, and the child can then be deleted too.
 """
 
 from __future__ import annotations

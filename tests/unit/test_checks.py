@@ -407,6 +407,7 @@ def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool
         ),
         ({"debounce": Debounce(1, key="order-%(order_id)s")}, "lambda order_id:"),
         ({"partition_key": "shop"}, "lambda shop:"),
+        ({"serial": "order_id"}, "lambda order_id: f'order_id:{order_id}'"),
         ({"unique": "shop-sync", "serial": "{billing}:lock", "partition_key": "ctx"}, None),
         ({"unique": True, "serial": "order-{order_id}".format}, None),
     ],

@@ -103,3 +103,24 @@ def test_secret_that_spans_the_omitted_middle_of_a_message_is_masked():
     error = ValueError("x" * 600)
     error.add_note("-----BEGIN PRIVATE KEY-----\n" + "hunter2\n" * 400)
     assert "hunter2" not in store(catch(in_library(raising(error))))
+
+
+def test_long_message_gets_the_bytes_that_the_frames_leave():
+    output = "".join(f"line {number}\n" for number in range(1000))
+    text = store(catch(call_through(PROJECT, "job", then=raising(ValueError(output)))))
+    assert "job" in functions(text)
+    assert "ValueError: line 0\n" in text
+    assert output[-2500:] in text
+
+
+def test_message_that_masking_shortens_is_not_repeated():
+    error = ValueError("a " * 230 + f"password='{'x' * 6000}'")
+    assert store(catch(raising(error))).count("password=") == 1
+
+
+def test_project_that_hides_tracebacks_still_stores_them(monkeypatch):
+    error = catch(raising(ValueError("no")))
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.tracebacklimit", 0, raising=False)
+        text = store(error)
+    assert "origin" in functions(text)

@@ -136,11 +136,11 @@ class SideEffects:
 
     def _read_record(self, index: int, results: dict[str, JSON]) -> None:
         unfinished = results.pop("unfinished")
-        sequence, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
+        recorded_path, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
         self._results |= {key: (result, index, unfinished) for key, result in results.items()}
         self.saved |= sends
         if sends and self._calls.history.is_loaded(self._names[index]):
-            self._unmatched[index] = sequence, set(sends)
+            self._unmatched[index] = recorded_path, set(sends)
 
     def _is_past(self, call: str) -> bool:
         """Return whether the run has made the durable call that followed a recorded call."""
@@ -157,8 +157,8 @@ class SideEffects:
         calls, path = self._calls, find_sequence(self._calls.sequence).path
         if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
             path_checks.check_new_call(calls, description)
-        for index, (sequence, sends) in list(self._unmatched.items()):
-            if sequence != path:
+        for index, (recorded_path, sends) in list(self._unmatched.items()):
+            if recorded_path != path:
                 continue
             self._unmatched.pop(index, None)
             if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):

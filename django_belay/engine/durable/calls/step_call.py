@@ -507,9 +507,8 @@ class StepCall:
         if self._attempt.has_returned and not self._outer.parents:  # The caller has outlived its job.
             raise LeaseLost
         with self._run.engine():
-            retry = self._attempt_number > 1 and self._steps.find(
-                f"{RETRY}{self._name}:{self._attempt_number - 1}"
-            )
+            previous_attempt = self._attempt_number - 1
+            retry = self._steps.find(f"{RETRY}{self._name}:{previous_attempt}") if previous_attempt else None
             if retry and not self._has_waited:
                 until = datetime.fromisoformat(read_value(retry)["until"])
                 if until > self._attempt.services.clock.now() and not self._steps.is_read_only:

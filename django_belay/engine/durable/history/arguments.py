@@ -3,11 +3,11 @@
 This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of any
 other object, it sees the attributes but not what they hold. ``drain(interrupt=True)`` looks further, in a subclass.
 
-An ``Argument`` is created before the step's function runs, and has two jobs:
+An ``Argument`` is created before the step's function runs, and serves two purposes:
 
 - Its ``hashes`` describe the objects that the fingerprint cannot, such as querysets, emails and unsaved instances.
   They are stored with the call, and a later run compares them with its own.
-- After the function has run, ``find_effects()`` says what it changed. That is stored too. A replay skips the function,
+- After the function has run, ``find_effects()`` reports what it changed. That is stored too. A replay skips the function,
   so it uses ``find_lost_change()`` to tell which change the argument now lacks.
 
 For example, ``add_item(cart)`` appends to ``cart["items"]``. The argument's ``containers`` are the dictionary and the

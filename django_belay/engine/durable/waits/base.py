@@ -7,6 +7,7 @@ and its outcome before the job sees it. It does the same if the run waits in pla
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextvars import ContextVar
@@ -149,7 +150,7 @@ def as_timeout(value: Duration | None) -> timedelta | None:
     """
     if value is None:
         return None
-    seconds = as_seconds(value)
+    seconds = math.inf if value == math.inf else as_seconds(value)
     if seconds is None:
         raise ValueError(f"The duration must be {EXAMPLES}, got {value!r:.60}.")
     if seconds > MAX_WAIT.total_seconds():

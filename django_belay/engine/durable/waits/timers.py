@@ -83,5 +83,5 @@ def _get_wake_time(value: Duration | datetime, now: datetime, naive_zone: tzinfo
         return value.astimezone(UTC)
     duration = as_timeout(value)
     if duration is None:
-        raise ValueError("ctx.sleep() requires a number of seconds, a timedelta or a datetime, got None.")
+        raise ValueError("ctx.sleep() requires a duration or a datetime, got None.")
     return now + duration

@@ -101,10 +101,8 @@ def to_manifest_period(policy: RetentionPolicy) -> Retention:
 def from_manifest_period(period: Retention, *, now_ms: int) -> RetentionPolicy:
     """Return the policy that keeps the jobs of every state for a manifest's period."""
     milliseconds = period.milliseconds
-    if (
-        milliseconds is None or milliseconds > now_ms
-    ):  # Nothing can have expired, and a timedelta may overflow.
-        return RetentionPolicy()
+    if milliseconds is None or milliseconds > now_ms:
+        return RetentionPolicy()  # Nothing can have expired, and a timedelta may overflow.
     return RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds)))
 
 

@@ -1,0 +1,25 @@
+# Every check of .ci/run --full, once a week. The tests of the contracts' vectors are skipped: see CONTRIBUTING.md.
+name: Full
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    runs-on: ubuntu-24.04
+    # .ci/run installs Debian 12's packages. --init reaps the processes that the tests kill.
+    container:
+      image: node:22-bookworm
+      options: --init --shm-size=1g
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: bash .ci/run --full
