@@ -4,7 +4,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.celery.test_bridge import both_storages, call, create, summary
+from tests.celery.test_bridge import QUICK_RECLAIM, both_storages, call, create, kill, skip_backoff, summary
 
 STARTUP = """
     from contextvars import ContextVar
@@ -325,3 +325,72 @@ def test_celerys_test_worker_runs_tasks_without_the_broker(project):
     """
     assert call(project, code).split() == ["3", "7"]
     assert summary(project) == [("add", "ready", 0)] * 2
+
+
+def start_backlog(project, short_s, setup=""):
+    """Run two short tasks and a blocking one in a single slot, and wait until the next is claimed ahead."""
+    tasks = f"""
+        from django_belay.engine.worker import isolated_executor, producer
+
+        isolated_executor.SHORT_S = producer.SHORT_S = {short_s}
+
+        @app.task
+        def work(number):
+            note(str(number))
+            if number == 2:
+                wait_for("go")
+    """
+    create(project, dedent(tasks) + dedent(setup), **QUICK_RECLAIM)
+    call(project, "for number in range(5): work.delay(number)")
+    worker = project.start_worker("--concurrency=1")
+    project.until(lambda: "2" in project.notes())
+    return worker
+
+
+@pytest.mark.slow
+def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
+    start_backlog(project, short_s=2)
+    # The job keeps the time of its first claim.
+    released = "SELECT id FROM belay_jobs WHERE state = 'ready' AND attempt = 0 AND started_at IS NOT NULL"
+    project.until(lambda: len(project.sql(released)) == 1)
+    assert project.notes() == list("012")
+    project.write("go")
+    skip_backoff(project)
+    assert project.notes() == list("01234")
+    assert summary(project) == [("work", "succeeded", 1)] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
+    free_the_slot_during_the_release = """
+        from pathlib import Path
+        from django_belay.contract.outcome import Snoozed
+        from django_belay.engine.worker.acks import AckWriter
+
+        def send_slowly(self, entries, send=AckWriter._send):
+            if any(isinstance(entry.ack.outcome, Snoozed) for entry in entries):
+                Path("go").touch()
+                time.sleep(1)
+            send(self, entries)
+
+        AckWriter._send = send_slowly
+    """
+    start_backlog(project, short_s=2, setup=free_the_slot_during_the_release)
+    skip_backoff(project)
+    assert project.notes() == list("01234")
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_task_claimed_ahead_runs_once_after_a_crash(project):
+    worker = start_backlog(project, short_s=600)
+    project.until(
+        lambda: [job[1] for job in summary(project)[1:]] == ["succeeded", "running", "running", "ready"]
+    )
+    kill(worker)
+    assert project.notes() == list("012")
+    project.start_worker()
+    skip_backoff(project)
+    assert sorted(project.notes()) == list("01234")
+    assert summary(project)[2:4] == [("work", "failed", 2), ("work", "succeeded", 2)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import math
 import threading
 import time
@@ -132,6 +133,12 @@ class AckWriter:
         for ack in acks:
             self.put(ack)
         return [future.result() for future in futures]
+
+    def put_and_wait(self, acks: Sequence[Ack], timeout_s: float) -> None:
+        """Queue acks, and wait up to ``timeout_s`` for them to be written."""
+        written = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks]
+        self.submit(acks, wait=False)
+        concurrent.futures.wait(written, timeout_s)
 
     @property
     def pending(self) -> int:

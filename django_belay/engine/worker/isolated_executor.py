@@ -49,6 +49,8 @@ EXIT_S = 10.0
 # A process that has had no task for this long exits, unless it is the only idle one.
 MAX_IDLE_S = 60.0
 POLL_INTERVAL_S = 0.25
+# A task that takes less time than this is short, and its successor may be claimed while it runs.
+SHORT_S = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +101,8 @@ class IsolatedExecutor:
         self._lock = threading.Lock()
         self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
         self._idle: list[_JobProcess] = []
+        #: The kinds of tasks whose last run was short.
+        self.short_kinds: set[str] = set()
 
     def wait_until_ready(self, stop: threading.Event) -> None:
         """Start the fork server if any kind is isolated, and wait until it has loaded the project or exited."""
@@ -197,6 +201,10 @@ class IsolatedExecutor:
             acks, wants_reply, is_reusable = process.receive(run)
             run.end()
             duration_s = time.perf_counter() - started
+            if is_reusable and duration_s < SHORT_S:
+                self.short_kinds.add(run.job.kind)
+            else:
+                self.short_kinds.discard(run.job.kind)
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, duration_s)
             if wants_reply:

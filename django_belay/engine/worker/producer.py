@@ -29,7 +29,7 @@ import math
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -46,7 +46,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolated_executor import START_S
+from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.refills import THREADS, Refills
 from django_belay.engine.worker.slots import (
@@ -79,6 +79,10 @@ THROTTLE_SHARE = 0.02
 MAX_LOCK_BACKOFF_S = 10.0
 # The longest wait for short jobs to finish before the next claim from a backlog.
 MAX_CLAIM_DELAY_S = 0.01
+# Do not claim ahead for this long after jobs that were claimed ahead had to be released.
+AHEAD_PAUSE_S = 0.25
+# The longest that the next claim waits for such a release.
+RELEASE_TIMEOUT_S = 5.0
 # A queue that was empty in this many rounds in a row gets at most one slot while other queues are busy.
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
@@ -205,6 +209,11 @@ class Producer:
             if definition.options.chunk is not None
         }
 
+        # Claiming ahead. See _plan_claiming_ahead().
+        self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
+        self._ahead_paused_until = 0.0
+        self._awaiting_slots: list[Run] = []  # This round's runs from those queues.
+
         # Outages.
         self._outage_backoff = ExponentialBackoff(0.1, 5.0)
         self._last_success_at = time.monotonic()
@@ -217,11 +226,12 @@ class Producer:
             self._apply_releases()
             self.start_due()
             free = self._count_free_slots()
-            has_use_for_jobs = free > 0 or self.chunks.is_open
+            has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._ahead)
             if self._is_blocked() or not has_use_for_jobs:
                 self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
                 return
             started_at = time.monotonic()
+            was_ahead = bool(self._ahead)
             try:
                 if self.is_down:
                     self._leave_time_to_renew()
@@ -231,6 +241,8 @@ class Producer:
                 self._pause(self._outage_backoff.next_s(), completions=0)
                 return
             self._end_outage()
+            if self._ahead or was_ahead:
+                return  # The round has waited for slots, which may have consumed a notification.
             self._wait_after(round_, round_s=time.monotonic() - started_at)
 
     def refill_once(self) -> None:
@@ -293,22 +305,27 @@ class Producer:
         self._limits_await_acks = False
         round_ = self._plan_round(free)
         if not round_.requested:
+            self._ahead = {}
             self._park_waiting_run_if_full()
             return round_
 
         started_at = time.monotonic()
         try:
-            self._claim_from_all_queues(round_)
+            jobs = self._claim_from_all_queues(round_)
         except BaseException:
             self._unconfirmed.append(round_.identity)
             self.refills.turn_off()
             raise
+        finally:
+            self._start_as_slots_become_free()
         self._record_demand(round_)
         self._park_waiting_run_if_full()
 
         # A refill reserves one slot per requested job, which would be wrong for a chunk.
         serves_chunks = not round_.queues.keys().isdisjoint(self._chunk_sizes)
         can_overlap = round_.found_plain_backlog() and not serves_chunks
+        if self._plan_claiming_ahead(round_, jobs):
+            can_overlap = False
         self.refills.record_round(time.monotonic() - started_at, is_backlog=can_overlap)
         return round_
 
@@ -350,10 +367,12 @@ class Producer:
         quiet = {queue for queue in active if self._empty_rounds[queue] >= QUIET_AFTER}
         candidates = rotate_queues(capacities, self._rounds, quiet=quiet)
         shares = share_slots(free, candidates, quiet=quiet)
+        self._add_shares_ahead(shares, active)
         for queue in active:
             if queue not in shares and self.chunks.capacity(queue):
                 shares[queue] = 0  # An open chunk already has a slot, and accepts more jobs.
 
+        has_slots = free > 0 or bool(self._ahead)
         now = self._services.clock.now()
         identity = ClaimRound(
             leased_by=f"{self._incarnation}:{self._rounds}",
@@ -366,7 +385,7 @@ class Producer:
             capacities=dict(capacities),
             shares=shares,
             requested={queue: self._count_jobs_to_fill(queue, slots) for queue, slots in shares.items()},
-            skipped=[queue for queue, _ in candidates if free > 0 and queue not in shares],
+            skipped=[queue for queue, _ in candidates if has_slots and queue not in shares],
         )
 
     def _list_active_queues(self) -> list[str]:
@@ -416,8 +435,8 @@ class Producer:
 
     # Claiming
 
-    def _claim_from_all_queues(self, round_: _Round) -> None:
-        """Make a round's storage calls."""
+    def _claim_from_all_queues(self, round_: _Round) -> list[Job]:
+        """Make a round's storage calls, and return the jobs of the first."""
         unlimited = [queue for queue in round_.requested if not round_.is_limited(queue)]
         limited = [queue for queue in round_.requested if round_.is_limited(queue)]
         # A limited queue is worth locking only if its last claim returned jobs, or a check has found some.
@@ -430,6 +449,7 @@ class Producer:
         for queue in limited:
             if queue != first_limited and queue in round_.claimable:
                 self._claim(round_, limited=queue)
+        return first.jobs
 
     def _claim(
         self,
@@ -441,7 +461,7 @@ class Producer:
     ) -> Claimed:
         """Claim from the ``unlimited`` queues and the ``limited`` one in one storage call, and start the jobs."""
         try:
-            claimed = self._call_storage(round_, unlimited, limited, to_check)
+            claimed, has_overlapped = self._call_storage(round_, unlimited, limited, to_check)
         except Contended as error:
             if limited is None:
                 raise
@@ -456,13 +476,13 @@ class Producer:
         # If another claim is about to follow, it can write the acks of the jobs that finish meanwhile.
         has_more_jobs = limited in counts or any(round_.is_filled(queue) for queue in unlimited)
         self._acks.set_deferring(has_more_jobs)
-        self._start_claimed(claimed.jobs, round_.now)
+        self._start_claimed(claimed.jobs, round_.now, ahead=() if has_overlapped else self._ahead)
         return claimed
 
     def _call_storage(
         self, round_: _Round, unlimited: Sequence[str], limited: str | None, to_check: Sequence[str]
-    ) -> Claimed:
-        """Send a claim, together with the deferred acks if that helps."""
+    ) -> tuple[Claimed, bool]:
+        """Send a claim, together with the deferred acks if that helps. Also return whether it could overlap."""
         demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
         limited_demand = None if limited is None else self._build_limited_demand(round_, limited)
 
@@ -490,7 +510,7 @@ class Producer:
             self._acks.complete(acks, ack_results)  # The ack writer sends those that have no result.
         if limited is not None and not all(ack_results):
             self._limits_await_acks = True
-        return claimed
+        return claimed, may_overlap
 
     @contextmanager
     def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
@@ -541,9 +561,63 @@ class Producer:
             return math.inf
         return rate.period_s
 
+    # Claiming ahead
+
+    def _plan_claiming_ahead(self, round_: _Round, jobs: Sequence[Job]) -> bool:
+        """Decide whether the next round claims jobs before they have slots. Return whether these jobs suit that.
+
+        A claim takes about as long as a short isolated task, so such tasks are claimed while their predecessors
+        run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
+        """
+        isolation = self._executor.isolation
+        are_short = isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
+        is_suitable = are_short and round_.found_plain_backlog()
+        if is_suitable and time.monotonic() >= self._ahead_paused_until:
+            self._ahead = dict(round_.claimed)
+        else:
+            self._ahead = {}
+        return is_suitable
+
+    def _add_shares_ahead(self, shares: dict[str, int], active: Sequence[str]) -> None:
+        """Add at most one successor for each running job to the shares of the queues that claim ahead."""
+        for queue in self._ahead.keys() & active:
+            running = self._slots.running.get(queue, 0)
+            if running and not self._queues[queue].limits.is_limited:
+                shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
+
+    def _start_as_slots_become_free(self) -> None:
+        """Start the runs that were claimed ahead, and release those that get no slot soon."""
+        runs, self._awaiting_slots = self._awaiting_slots, []
+        may_wait = all(run.definition.extension for run in runs)
+        deadline = time.monotonic() + (SHORT_S if may_wait else 0.0)
+        releases: list[Ack] = []
+        full_queues: set[str] = set()
+        for run in runs:
+            queue = run.job.queue
+            if self._wait_for_room(queue, deadline) and queue not in full_queues:
+                self._start(run)
+                self.start_due()
+            else:  # It keeps its place in the queue, so the runs behind it are released too.
+                full_queues.add(queue)
+                outcome = Snoozed(until=run.job.ready_at or run.claimed_at)
+                releases.append(Ack(lease=run.lease, outcome=outcome))
+        if releases:  # Until they are written, a claim would skip these jobs.
+            self._acks.put_and_wait(releases, RELEASE_TIMEOUT_S)
+            self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
+
+    def _wait_for_room(self, queue: str, deadline: float) -> bool:
+        self._apply_releases()
+        while not self.has_room(queue):
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                return False
+            self._slots.wait(remaining_s, completions=1)
+            self._apply_releases()
+        return True
+
     # Starting jobs
 
-    def _start_claimed(self, jobs: list[Job], now: datetime) -> None:
+    def _start_claimed(self, jobs: list[Job], now: datetime, *, ahead: Container[str]) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
         if not jobs:
             return
@@ -559,6 +633,8 @@ class Producer:
         for item in prepared:
             if not isinstance(item, Run):
                 self._acks.put(item)
+            elif item.job.queue in ahead:
+                self._awaiting_slots.append(item)
             elif _needs_history(item):
                 resumed.append(item)
             else:
