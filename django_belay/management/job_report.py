@@ -102,7 +102,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts, row: JobRow) -> Iter
                 yield purpose, f"belay_signal send {job.pk} {shlex.quote(signal)}"
         case "review_approval":
             for request in approvals.pending(job.pk)[:MAX_LISTED]:
-                options = f'{job.pk} --request {shlex.quote(request.id)} --by "$USER"'
+                options = f'{job.pk} --request {shlex.quote(request.id)} --by "$(whoami)"'
                 if request.form_name:
                     yield (
                         "List the form's fields, to set them with --field.",

@@ -321,7 +321,7 @@ def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
         ("Name;Email\r\nZoë, Jr.;{}\r\n", "utf-8-sig"),
         ("Name\tEmail\r\nZoë, Jr.\t{}\r\n", "utf-16"),
         ('Email,Phone,Name\n{},1,"Zoë, Jr."\n', "utf-8"),
-        ('name,email,\n"Zoë, Jr.",{},\n', "utf-8"),
+        ('name,email,\n"Zoe\u0308,\xa0Jr.",{},\n', "utf-8"),
         ('name,email\n"Zoë, Jr.",{},\n', "utf-8"),
         ('Contacts, March\n\nemail, name\n{}, "Zoë, Jr."', "utf-8"),
     ],

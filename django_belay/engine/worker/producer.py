@@ -209,7 +209,7 @@ class Producer:
             if definition.options.chunk is not None
         }
 
-        # Claiming ahead. See _plan_claiming_ahead().
+        # Claiming ahead. See _suits_claiming_ahead().
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
         self._awaiting_slots: list[Run] = []  # This round's runs from those queues.
@@ -324,8 +324,11 @@ class Producer:
         # A refill reserves one slot per requested job, which would be wrong for a chunk.
         serves_chunks = not round_.queues.keys().isdisjoint(self._chunk_sizes)
         can_overlap = round_.found_plain_backlog() and not serves_chunks
-        if self._plan_claiming_ahead(round_, jobs):
+        self._ahead = {}
+        if self._suits_claiming_ahead(round_, jobs):
             can_overlap = False
+            if time.monotonic() >= self._ahead_paused_until:
+                self._ahead = dict(round_.claimed)
         self.refills.record_round(time.monotonic() - started_at, is_backlog=can_overlap)
         return round_
 
@@ -563,20 +566,15 @@ class Producer:
 
     # Claiming ahead
 
-    def _plan_claiming_ahead(self, round_: _Round, jobs: Sequence[Job]) -> bool:
-        """Decide whether the next round claims jobs before they have slots. Return whether these jobs suit that.
+    def _suits_claiming_ahead(self, round_: _Round, jobs: Sequence[Job]) -> bool:
+        """Return whether these jobs are short and form a backlog, so that more may be claimed before they have slots.
 
         A claim takes about as long as a short isolated task, so such tasks are claimed while their predecessors
         run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
         """
         isolation = self._executor.isolation
         are_short = isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
-        is_suitable = are_short and round_.found_plain_backlog()
-        if is_suitable and time.monotonic() >= self._ahead_paused_until:
-            self._ahead = dict(round_.claimed)
-        else:
-            self._ahead = {}
-        return is_suitable
+        return are_short and round_.found_plain_backlog()
 
     def _add_shares_ahead(self, shares: dict[str, int], active: Sequence[str]) -> None:
         """Add at most one successor for each running job to the shares of the queues that claim ahead."""
