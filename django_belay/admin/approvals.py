@@ -104,10 +104,10 @@ class ApprovalAdmin(PageAdmin):
             return self._render(request, job_only, answer)
         else:
             text = _APPROVED if decision == "approve" else _REJECTED
+            # The log names the request by its ID, because reading it needs no permission to view payloads.
             log_changes(
                 request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data
             )
-            # The log names the request by its ID, because reading it needs no permission to view payloads.
             name = quote_prompt(shown.prompt) if shown and shown.prompt else data["request"]
             self.message_user(request, sanitize(_(text) % {**data, "request": name}), messages.SUCCESS)
             with suppress(BelayError):  # The answer is stored even if the index is behind.

@@ -67,7 +67,7 @@ def _check_constant_key(job: JobDefinition, option: str, key: str) -> Iterator[c
 
 
 def _suggest_key(job: JobDefinition, option: str, names: list[str]) -> str:
-    """Return the text of an f-string. All kinds share their keys, which only serial and partition keys should do."""
+    """Return the text of an f-string. Keys are shared across kinds, so unique and debounce keys get the kind."""
     prefix = job.kind if option in ("unique", "debounce") else ":".join(names)
     return ":".join([prefix, *(f"{{{name}}}" for name in names)])
 

@@ -132,7 +132,7 @@ def _shorten(part: str, tail_bytes: int = _TAIL_BYTES) -> str:
     if _size(part) <= _HEAD_BYTES + tail_bytes:
         return part
     head = mask_and_truncate(part, max_bytes=_HEAD_BYTES)
-    # Mask a longer excerpt first, in case a secret's name is far from its end.
+    # Mask a longer excerpt first, in case a secret's name is far from its end. This reads four times as much.
     end = mask_and_truncate(part, max_bytes=_MAX_MASKED_BYTES // 4, keep_end=True)
     return f"{head}\n{mask_and_truncate(end, max_bytes=tail_bytes, keep_end=True)}"
 

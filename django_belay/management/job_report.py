@@ -143,7 +143,7 @@ def _format_new_budget(job: Job) -> str:
 
 
 def _describe_fork(facts: JobFacts, row: JobRow) -> tuple[str, str]:
-    """Return a fork from the step that is known to be right, or else with a placeholder for the step."""
+    """Return the purpose and the command of a fork, with STEP if no fork point is known."""
     steps, command = client.get_steps(row.id), f"belay_jobs fork {row.id} --from-step"
     if list_undone(steps) and (points := list_points(row, steps)):
         first = min(points, key=points.__getitem__)

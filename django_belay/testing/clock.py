@@ -30,7 +30,7 @@ class SimClock:
             return self._now
 
     def advance(self, by: Duration) -> datetime:
-        """Move the clock by a duration, which may be negative, and return the new time."""
+        """Move the clock by a duration, and return the new time. A number or a ``timedelta`` may be negative."""
         delta = to_timedelta(by)
         with self._lock:
             self._now += delta

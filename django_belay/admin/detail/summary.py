@@ -89,9 +89,8 @@ def get_summary(facts: JobFacts, history: HistoryPage, urls: JobUrls) -> list[tu
     if job.state in INCOMPLETE and is_debounced(job.unique_key):
         is_waiting = is_next(job.unique_key)
         other = Job.objects.filter(unique_key=(current_key if is_waiting else next_key)(job.unique_key))
-        for pk in other.filter(state__in=INCOMPLETE, unique_mode="incomplete").values_list("pk", flat=True)[
-            :1
-        ]:
+        unfinished = other.filter(state__in=INCOMPLETE, unique_mode="incomplete")
+        for pk in unfinished.values_list("pk", flat=True)[:1]:
             rows.append((_("Current run") if is_waiting else _("Next run"), link(str(pk), "job_change", pk)))
     elif holder_id := facts.turn_holder_id:
         rows.append((_("Waiting for"), link(str(holder_id), "job_change", holder_id)))
