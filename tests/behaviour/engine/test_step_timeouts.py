@@ -192,7 +192,7 @@ def test_wait_beside_a_running_task_does_not_count(driver, is_async):
     assert (driver.deploy(job).finish(), driver.row.errors) == ([None, "received"], [])
 
 
-@pytest.mark.parametrize("timeout", [0, -1, "5"])
+@pytest.mark.parametrize("timeout", [0, -1, "soon"])
 def test_invalid_timeout_is_rejected(timeout):
     with pytest.raises(ConfigurationError, match="timeout"):
         step(timeout=timeout)(hang)
