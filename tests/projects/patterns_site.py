@@ -182,6 +182,7 @@ FILES = {
         from contracts.jobs import request_signature
         from imports.models import Upload
         from orders.services import check_out, record_payment
+        from reminders.jobs import remind_to_pay
         from shop.models import Album, Contact, Order, Product
         from trips.jobs import book_trip
 
