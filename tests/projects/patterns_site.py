@@ -169,6 +169,7 @@ FILES = {
         import hmac, json
         from datetime import timedelta
         from unittest import mock
+        from django.apps import apps
         from django.contrib.auth.models import User
         from django.core.files.uploadedfile import SimpleUploadedFile
         from django.test import Client
@@ -211,6 +212,11 @@ FILES = {
             headers = {"User": "1", "X-Signature": hmac.new(secret, body, "sha256").hexdigest()}
             visitor = Client(enforce_csrf_checks=True, headers=headers)
             return visitor.post("/webhook/", body, "application/json").status_code
+
+        def empty_tables():
+            for model in apps.get_models():
+                if not model.__module__.startswith(("django.", "django_belay.")):
+                    model.objects.all().delete()
 
         def is_idle():
             jobs = client.list_jobs(states=["ready", "awaiting", "running"])
@@ -264,12 +270,13 @@ class Site:
         return self._shell.evaluate(expression)
 
     def recover(self):
-        """Leave a running worker and no unfinished jobs for the next test, even if this one failed."""
+        """Leave a running worker, no unfinished jobs and empty tables for the next test, even if this one failed."""
         self.hold()
         if self._worker.poll() is not None:
             self.start_worker()
         self.wait_until_idle()
         self("[job.cancel() for job in client.list_jobs(states=['ready', 'awaiting'])]")
+        self("empty_tables()")
 
     def reset(self):
         for name in ("notes", "keys", "held", "declined"):
