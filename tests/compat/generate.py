@@ -22,7 +22,7 @@ import celery
 from django_belay.testing.postgres import find_postgres
 from tests.compat import scenario
 from tests.compat.scenario import WRITTEN_AT
-from tests.integration.workers import ROOT
+from tests.integration.workers import ROOT, eventually
 from tests.projects.project import Project
 
 CLOCK = """
@@ -43,7 +43,7 @@ RECLAIM = """
     assert Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options)).reconcile()
     storage.close()
 """
-DESCRIBE = "import django, json; django.setup(); import samples, surface; print(json.dumps({}()))"
+DESCRIBE = "import django, json; django.setup(); from tests.compat import {}; print(json.dumps({}()))"
 ENQUEUE = """
     sleeping.enqueue()
     awaiting.enqueue().signal("first", version())
@@ -91,6 +91,15 @@ ENQUEUE = """
         saga.using(unique=f"saga {name}").enqueue(name)
     for number in (1, 2, 3, 4):
         serial.enqueue(number)
+
+    from bank.jobs import *
+    parked_backoff.enqueue()
+    invalid.enqueue()
+    for function, names in (
+        (shared, ["both", "left", "kept"]), (discarded, ["retried", "cancelled"]), (forced, ["early", "late"])
+    ):
+        for name in names:
+            function.using(unique=f"bank {name}").enqueue(name)
 """
 ENQUEUE_OUTBOX_TARGETS = """
     from depot.jobs import *
@@ -158,16 +167,22 @@ INTERVENE = """
     stored["market.task_race"].signal("c", "c")
     client.find("Oslo").cancel()
     client.find("saga half").cancel()
+    for name in ("both", "left", "kept"):
+        client.find(f"bank {name}").fork("label")
+    client.find("bank left").cancel()
+    assert client.find("bank early").retry(force=True).done
     assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
     for _ in range(2):
         recount.enqueue()
 """
 ENQUEUE_INTERRUPTED = """
+    from bank.jobs import backoff_in_place
     from market.jobs import killed_notifier
     from studio.jobs import concurrent
     killed_notifier.enqueue()
     running.using(budget=Budget(usd=1)).enqueue()
     concurrent.enqueue()
+    backoff_in_place.enqueue()
 """
 # Only Tay creates these schedules, so no command writes their records.
 ADD_TAY_SCHEDULE = """
@@ -196,23 +211,24 @@ def set_clock(project: Project, now: datetime) -> None:
 
 
 def write_surface(source: Path, target: Path) -> None:
-    for module in ("surface.py", "samples.py"):
-        shutil.copy(Path(__file__).with_name(module), source)
+    for module in ("surface.py", "samples.py", "rpc_samples.py"):
+        shutil.copy(Path(__file__).with_name(module), source / "tests/compat")
     environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "tests.settings"}
     for name, function in (
         ("surface.json", "surface.describe"),
         ("integrations.json", "surface.describe_integrations"),
         ("samples.json", "samples.describe"),
+        ("rpc_operations.json", "rpc_samples.describe_operations"),
+        ("rpc_samples.json", "rpc_samples.describe"),
     ):
-        surface = json.loads(
-            run(sys.executable, "-c", DESCRIBE.format(function), cwd=source, env=environment)
-        )
+        program = DESCRIBE.format(function.partition(".")[0], function)
+        surface = json.loads(run(sys.executable, "-c", program, cwd=source, env=environment))
         lines = ",\n".join(json.dumps({key: value})[1:-1] for key, value in surface.items())
         (target / name).write_text(f"{{\n{lines}\n}}\n")
 
 
 def leave_unfinished(project: Project, source: Path) -> None:
-    """Run the jobs as far as they can go, then kill the worker in the middle of three."""
+    """Run the jobs as far as they can go, then kill the worker in the middle of four."""
     scenario.create(project, "old", CLOCK="clock.ShiftedClock")
     project.write("clock.py", CLOCK)
     project.environment["PYTHONPATH"] = str(source)
@@ -224,6 +240,9 @@ def leave_unfinished(project: Project, source: Path) -> None:
         project.python(ENQUEUE_OUTBOX_TARGETS)
     for _ in range(3):  # --until-empty would wait for the retry
         project.manage("belay_worker", "--once")
+    for _ in range(2):  # A worker that is stopping suspends a job instead of waiting in place.
+        scenario.work_with_step_defaults(project)
+    assert "booked parked 2" in project.notes(), project.jobs()
     project.python(INTERVENE)
     project.manage("belay_worker", "--once")
     project.close()
@@ -236,11 +255,13 @@ def leave_unfinished(project: Project, source: Path) -> None:
     worker = project.start_worker()
     notes = {"running", "hourly", "processed b", "processed c", "notified", "did refund Oslo old"}
     notes |= {"handled undo half c old 2025", "handled serial 2 begins"}
-    project.until(lambda: notes <= set(project.notes()))
+    notes |= {"booked in place 1", "booked deliver early"}
+    eventually(lambda: notes <= set(project.notes()), timeout_s=50, what=lambda: notes - set(project.notes()))
     project.python('client.list_jobs(kind="shop.hourly")[0].result(timeout=60)')
     os.killpg(worker.pid, signal.SIGKILL)
     worker.wait()
     project.python('client.find("Rome").cancel()')  # No worker is left to enqueue its cleanup job.
+    project.python('assert client.find("bank late").retry(force=True).done')
 
 
 def dump_database(url: str, *options: str) -> str:

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 from tests.projects.project import Project
 
@@ -13,6 +14,8 @@ SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
 SINCE_MESSAGES = [release for release in SINCE_STEPS if release.name != "65adb20"]
 #: The releases that have an outbox, compensations and the other features that the app ``depot`` uses.
 SINCE_OUTBOX = [release for release in SINCE_MESSAGES if release.name != "f8ddcde9"]
+#: The releases that have shared compensations and the other features that the app ``bank`` uses.
+SINCE_1_1 = [release for release in SINCE_OUTBOX if release.name != "b4b24e46"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -330,7 +333,7 @@ MARKET_JOBS = """
 """
 DEPOT_SETTINGS = """
     INSTALLED_APPS += ["depot"]
-    BELAY["QUEUES"] = {"default": 60 if BELAY["NODE_NAME"] == "old" else 10, "ledger": 1}  # --once claims one batch.
+    BELAY["QUEUES"] = {"default": 80 if BELAY["NODE_NAME"] == "old" else 10, "ledger": 1}  # --once claims one batch.
 """
 # The models have no tables, because comparing arguments must not query the database.
 DEPOT_MODELS = """
@@ -508,6 +511,88 @@ DEPOT_JOBS = """
             raise ConnectionError
         return [post(), version()]
 """
+BANK_SETTINGS = """
+    import os
+    INSTALLED_APPS += ["bank"]
+    if "BANK" in os.environ:  # These settings would change what the other jobs do.
+        BELAY.update(QUEUES={"bank": 1}, STRICT_REPLAY=True, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5})
+"""
+# Each call of a step's function leaves the note "booked LABEL".
+BANK_JOBS = """
+    from django.core.exceptions import ValidationError
+    from django.db import transaction
+    from django_belay import current_step, job, step
+    from shop.jobs import note, query, version
+
+    def work(label):
+        note(f"booked {label}")
+        return version()
+
+    @step
+    def book(label: str) -> str:
+        return work(label)
+
+    def transfer(label: str) -> int:
+        if work(f"{label} {current_step().attempt}") == "old":
+            raise ConnectionError
+        return current_step().attempt
+
+    @job(queue="bank")
+    def parked_backoff():
+        return [book("before parking"), step(backoff=[0.1, 3600])(transfer)("parked")]
+
+    @job
+    def backoff_in_place():
+        return [book("before waiting"), step(max_attempts=2, backoff=[60], wait_in_place=120)(transfer)("in place")]
+
+    @job
+    def shared(ctx, name: str):
+        ctx.on_abort(book, f"refund {name} {book(f'charge {name}')}")
+        ctx.step("label", version)
+        ctx.wait_signal("ship")
+        return book(f"ship {name}")
+
+    @step
+    def reserve() -> str:
+        query("UPDATE django_migrations SET name = name")
+        return work("reserve")
+
+    @job(backoff=[3600])
+    def discarded(ctx, name: str):
+        ctx.on_abort(book, f"close {name}")
+        book(f"open {name}")
+        with transaction.atomic():
+            ctx.on_abort(book, f"release {name} {reserve()}")
+            if version() == "old":
+                raise ConnectionError
+        ctx.fail("out of stock")
+
+    @job
+    def forced(ctx, name: str):
+        first = book(f"prepare {name}")
+        try:
+            if ctx.attempt == 1:
+                raise ConnectionError
+        except ConnectionError:
+            book(f"apologize {name}")
+            raise
+        second = book(f"deliver {name}")
+        ctx.wait_signal("resume", scope="series")
+        return [first, second]
+
+    @step(give_up_on=ValidationError)
+    def validate() -> None:
+        raise ValidationError(work("validate"))
+
+    @job
+    def invalid(ctx):
+        try:
+            validate()
+        except ValidationError as error:
+            messages = error.messages
+        ctx.sleep("nap", 3600)
+        return messages
+"""
 
 
 def create(
@@ -517,6 +602,7 @@ def create(
     with_studio: bool = True,
     with_market: bool = True,
     with_depot: bool = True,
+    with_bank: bool = True,
     **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
@@ -525,7 +611,8 @@ def create(
         SETTINGS
         + (STUDIO_SETTINGS if with_studio else "")
         + (MARKET_SETTINGS if with_market else "")
-        + (DEPOT_SETTINGS if with_depot else ""),
+        + (DEPOT_SETTINGS if with_depot else "")
+        + (BANK_SETTINGS if with_bank else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -543,4 +630,12 @@ def create(
     project.write("depot/models.py", DEPOT_MODELS)
     project.write("depot/jobs.py", DEPOT_JOBS)
     project.write("depot/lines.txt", "a\nb\nc\nd\n")
+    project.write("bank/__init__.py")
+    project.write("bank/jobs.py", BANK_JOBS)
     project.environment["VERSION"] = version
+
+
+def work_with_step_defaults(project: Project) -> None:
+    """Run the due jobs of the queue ``bank``."""
+    with mock.patch.dict(project.environment, BANK="1"):
+        project.manage("belay_worker", "--once", "--queue=bank")

@@ -130,7 +130,23 @@ REPORT_DEPOT = """
     ):
         [handle] = client.list_jobs(kind=f"depot.{kind}")
         results[kind] = handle.job.errors or handle.result(timeout=60)
-    results["divergences"] = [one.payload for one in storage_for_client().storage.list_signals("$diverged")]
+    reports = [one.payload for one in storage_for_client().storage.list_signals("$diverged")]
+    results["divergences"] = [one for one in reports if get_job(one["job"]).job.kind != "bank.discarded"]
+    print(json.dumps(results))
+"""
+RESUME_BANK = """
+    for handle in client.list_jobs(kind="bank.shared"):
+        if handle.job.input["name"] == "kept" and "$forked_from" in handle.job.meta:
+            handle.signal("ship")
+        else:
+            handle.cancel()
+    client.find("bank cancelled").cancel()
+"""
+REPORT_BANK = """
+    import json
+    results = {}
+    for kind in ("parked_backoff", "backoff_in_place", "forced", "invalid"):
+        results[kind] = [one.result(timeout=60) for one in reversed(client.list_jobs(kind=f"bank.{kind}"))]
     print(json.dumps(results))
 """
 REPORT_OUTBOX = """
@@ -162,10 +178,16 @@ REPORT_OUTBOX = """
 )
 def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
-    with_depot = release in scenario.SINCE_OUTBOX
+    with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(
-        project, "new", with_studio=with_studio, with_market=with_market, with_depot=with_depot, LEASE_TTL=4
+        project,
+        "new",
+        with_studio=with_studio,
+        with_market=with_market,
+        with_depot=with_depot,
+        with_bank=with_bank,
+        LEASE_TTL=4,
     )
     if name == "postgres.sql":
         project.sql((release / name).read_text())
@@ -196,6 +218,9 @@ def test_unfinished_jobs_resume(project, release, name):
         }
     if with_depot:
         assert project.python(RESUME_DEPOT) == "succeeded ready held held held"
+    if with_bank:
+        project.python(RESUME_BANK)
+        scenario.work_with_step_defaults(project)
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
     report = json.loads(project.python(REPORT))
@@ -225,7 +250,9 @@ def test_unfinished_jobs_resume(project, release, name):
     if with_depot and name == "journal.tar.gz":
         check_outbox(project)
     if with_depot:
-        check_depot(project)
+        check_depot(project, hashes_bytecode=release.name == "b4b24e46")
+    if with_bank:
+        check_bank(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
 
@@ -286,10 +313,10 @@ def list_handled(project, prefix=""):
     return [note.removeprefix(prefix) for note in project.notes() if note.startswith(prefix)]
 
 
-def check_depot(project):
+def check_depot(project, hashes_bytecode):
     report = json.loads(project.python(REPORT_DEPOT))
-    # These records identify a call by Python 3.11's bytecode. Otherwise they are matched in order, with a warning.
-    after_polling = "new" if sys.version_info < (3, 12) else "old"
+    # On a later Python, records with a hash of 3.11's bytecode are matched in order, with a warning.
+    after_polling = "old" if hashes_bytecode and sys.version_info >= (3, 12) else "new"
     assert ("which call of ctx.now()" in (project.path / "worker.log").read_text()) == (
         after_polling == "old"
     )
@@ -315,6 +342,25 @@ def check_depot(project):
     assert sorted(others) == [
         "aggregate 3", "email 3", "instance 3", "line c", "method 3", "object 3", "queryset 3",
     ]  # fmt: skip
+
+
+def check_bank(project):
+    assert json.loads(project.python(REPORT_BANK)) == {
+        "parked_backoff": [["old", 3]],
+        "backoff_in_place": [["old", 2]],
+        "forced": [["old", "old"], ["old", "new"]],
+        "invalid": [["old"]],
+    }
+    expected = [
+        "close cancelled", "close retried", "deliver late", "in place 2", "parked 3", "refund both old",
+        "refund left old", "release retried new", "reserve", "ship kept",
+    ]  # fmt: skip
+
+    def list_booked():
+        return sorted(note.removeprefix("booked ") for note in project.notes() if note.startswith("booked "))
+
+    project.until(lambda: len(list_booked()) >= len(expected))
+    assert list_booked() == expected
 
 
 def check_outbox(project):
