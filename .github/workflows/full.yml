@@ -21,5 +21,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # One test runs the previous release.
       - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run --full

@@ -88,6 +88,14 @@ def describe_value(value):
     return list(map(describe_value, value)) if isinstance(value, list | tuple) else repr(value)
 
 
+def without_new_fields(current, released):
+    if isinstance(released, dict):
+        return {name: without_new_fields(current[name], value) for name, value in released.items()}
+    if isinstance(released, list):
+        return [without_new_fields(*pair) for pair in zip(current, released, strict=True)]
+    return current
+
+
 def describe():
     """Map the stored text of each sample to its kind and its meaning."""
     stored = [(kind, encode(kind, one)) for kind in TYPES for cls in TYPES[kind] for one in list_samples(cls)]

@@ -1,31 +1,23 @@
-"""Outbox rows and stored responses keep their meaning when their classes change."""
+"""Encoded values keep their meaning when their classes change."""
 
 import json
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field, is_dataclass
 from typing import get_args, get_type_hints
 
 import pytest
 
 from django_belay.storage.journal.rpc.codec import DecodeError, build_codec
 from django_belay.storage.journal.store import responses
-from django_belay.storage.journal.store.layouts import STORED_FIELDS
-from tests.compat import samples
+from django_belay.storage.journal.store.layouts import ENCODED_FIELDS, get_layout
+from tests.compat import rpc_samples, samples
 from tests.compat.scenario import SINCE_OUTBOX
-
-
-def without_new_fields(current, released):
-    if isinstance(released, dict):
-        return {name: without_new_fields(current[name], value) for name, value in released.items()}
-    if isinstance(released, list):
-        return [without_new_fields(*pair) for pair in zip(current, released, strict=True)]
-    return current
 
 
 @pytest.mark.parametrize("release", SINCE_OUTBOX, ids=lambda path: path.name)
 def test_released_values_are_read_and_written_unchanged(release):
     for text, (kind, meaning) in json.loads((release / "samples.json").read_text()).items():
         value = samples.decode(kind, json.loads(text))
-        assert without_new_fields(samples.describe_value(value), meaning) == meaning
+        assert samples.without_new_fields(samples.describe_value(value), meaning) == meaning
         # The release reads this during a rolling upgrade.
         assert json.dumps(samples.encode(kind, value)) == text
         # Responses are stored without validation, so check them against their current types.
@@ -34,21 +26,27 @@ def test_released_values_are_read_and_written_unchanged(release):
 
 
 def find_classes(hint):
+    inner_hints = get_args(hint)
     if is_dataclass(hint):
         yield hint
-    for inner in get_type_hints(hint).values() if is_dataclass(hint) else get_args(hint):
+        inner_hints = map(get_type_hints(hint).get, get_layout(hint).names)
+    for inner in inner_hints:
         yield from find_classes(inner)
 
 
-def test_every_stored_field_has_a_position():
-    stored = {cls for roots in samples.TYPES.values() for root in roots for cls in find_classes(root)}
-    listed = {cls: sorted(names.replace("+", " ").split()) for cls, names in STORED_FIELDS.items()}
-    declared = {cls: sorted(one.name for one in fields(cls)) for cls in stored}
-    assert listed == declared, 'Append new fields to STORED_FIELDS, after a "+".'
+def test_every_encoded_field_has_a_position():
+    roots = [*samples.TYPES["row"], *samples.TYPES["response"]]
+    roots += [hint for hint, _ in rpc_samples.list_types().values()]
+    classes = {cls for root in roots for cls in find_classes(root)}
+    assert sorted(cls.__name__ for cls in classes) == sorted(ENCODED_FIELDS)
+    for cls in classes:
+        listed = ENCODED_FIELDS[cls.__name__].replace("+", " ").split()
+        assert listed == list(get_layout(cls).names), 'Append new fields to ENCODED_FIELDS, after a "+".'
 
 
 def test_current_values_can_be_recorded():
     assert {kind for kind, _ in samples.describe().values()} == {"row", "response"}
+    assert all(rpc_samples.describe().values())
 
 
 @pytest.fixture
@@ -62,7 +60,7 @@ def parcel(monkeypatch):
         tags: list[str] = field(default_factory=list)
         name: str = ""
 
-    monkeypatch.setitem(STORED_FIELDS, Parcel, "name weight + tags")
+    monkeypatch.setitem(ENCODED_FIELDS, "Parcel", "name weight + tags")
     monkeypatch.setitem(responses._RECORDS, "Parcel", Parcel)
     monkeypatch.setitem(responses._STORED_NAMES, Parcel, "Parcel")
     return Parcel
@@ -96,6 +94,6 @@ def test_added_field_needs_a_default(monkeypatch):
         name: str
         weight: int
 
-    monkeypatch.setitem(STORED_FIELDS, Parcel, "name + weight")
+    monkeypatch.setitem(ENCODED_FIELDS, "Parcel", "name + weight")
     with pytest.raises(TypeError, match=r"Parcel\.weight needs a default"):
         build_codec(Parcel, where="test")

@@ -266,7 +266,7 @@ def _dataclass_codec(cls: type, trusted: bool) -> Codec:
 
     codec = Codec(encode, decode_trusted if trusted else decode)
     if layout.added:
-        return _omit_added_defaults(codec, layout, dict(zip(names, codecs, strict=True)))
+        codec = _omit_added_defaults(codec, layout, dict(zip(names, codecs, strict=True)))
     if cls is Awaiting:
         return Codec(partial(encode_wait, codec.to_json), partial(decode_wait, codec.from_json, DecodeError))
     return codec

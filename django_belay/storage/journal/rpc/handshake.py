@@ -15,7 +15,8 @@ from django_belay.storage.journal.store.memory import Profile
 
 from .peer_credentials import get_peer_uid, is_trusted
 
-#: Increment this whenever the wire format changes.
+#: Changing this would reject every released process. To extend the format, add an operation, or append an
+#: optional field after the "+" in ``store/layouts.py``.
 PROTOCOL: Final = 4
 
 Role = Literal["calls", "hints"]

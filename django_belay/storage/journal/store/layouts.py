@@ -1,6 +1,6 @@
 """The positions of dataclass fields in outbox rows, stored responses and RPC calls.
 
-A stored value is a list in the order given here, whatever the order in its class. Fields that were added later
+An encoded value is a list in the order given here, whatever the order in its class. Fields that were added later
 are left off the end while they have their defaults. Old rows therefore stay readable, and an earlier release can
 read every value that doesn't use a newer field.
 """
@@ -11,46 +11,86 @@ from dataclasses import MISSING, Field, fields
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from django_belay.contract import actions
-from django_belay.contract.job import NewJob, RunStatus
-from django_belay.records.messages import Inbox
-from django_belay.storage.base import Applied, Controlled, Inserted, NewStep, Stale, StepWritten, writes
 from django_belay.storage.journal.legacy.fields import SENT_SEPARATELY
 
-#: The original fields of each stored class and, after "+", the added ones. Only append, and only after "+".
-STORED_FIELDS: Final[dict[type, str]] = {
-    writes.Entry: "sender request write",
-    writes.Answer: "job_id call value",
-    writes.CancelWorkflow: "workflow_id action keep",
-    writes.ClearSignal: "target name",
-    writes.Control: "target action",
-    writes.Enqueue: "jobs workflow_id history is_key_optional ids",
-    writes.PutSignal: "target name payload",
-    writes.RecordStep: "job_id step ancestor_ids",
-    writes.RetryWorkflow: "workflow_id cancelled",
-    writes.Send: "target start message_id payload is_keyed",
-    actions.Cancel: "reason tree + interrupt",
-    actions.Dismiss: "",
-    actions.Erase: "",
-    actions.Freeze: "",
-    actions.Move: "queue priority",
-    actions.Reschedule: "ready_at",
-    actions.Retry: "usd_micros tokens include_children + force",
-    actions.Unfreeze: "",
-    NewJob: (
-        "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name wf_deps "
-        "wf_ignore cron_name cron_slot unique_key unique_mode parent_id budget_usd_micros budget_tokens"
+#: The original fields of each class and, after "+", the added ones. Only append, and only after "+".
+#: The keys are names because some of the classes' modules import this one.
+ENCODED_FIELDS: Final = {
+    # Outbox rows.
+    "Entry": "sender request write",
+    "Answer": "job_id call value",
+    "CancelWorkflow": "workflow_id action keep",
+    "ClearSignal": "target name",
+    "Control": "target action",
+    "Enqueue": "jobs workflow_id history is_key_optional ids",
+    "PutSignal": "target name payload",
+    "RecordStep": "job_id step ancestor_ids",
+    "RetryWorkflow": "workflow_id cancelled",
+    "Send": "target start message_id payload is_keyed",
+    "Cancel": "reason tree + interrupt",
+    "Dismiss": "",
+    "Erase": "",
+    "Freeze": "",
+    "Move": "queue priority",
+    "Reschedule": "ready_at",
+    "Retry": "usd_micros tokens include_children + force",
+    "Unfreeze": "",
+    "NewJob": (
+        "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name "
+        "wf_deps wf_ignore cron_name cron_slot unique_key unique_mode parent_id budget_usd_micros "
+        "budget_tokens"
     ),
-    NewStep: "name value usd_micros tokens",
-    # Responses.
-    Applied: "job_id state",
-    Controlled: "job_id state reason requested",
-    Inbox: "address first_id",
-    Inserted: "job_id state duplicate",
-    RunStatus: "state leased_by cancel_requested budget_usd_micros budget_tokens spent_usd_micros spent_tokens",
-    writes.Sent: "inbox message_id inserted",
-    Stale: "job_id",
-    StepWritten: "value inserted status",
+    "NewStep": "name value usd_micros tokens",
+    # Stored responses.
+    "Applied": "job_id state",
+    "Controlled": "job_id state reason requested",
+    "Inbox": "address first_id",
+    "Inserted": "job_id state duplicate",
+    "RunStatus": "state leased_by cancel_requested budget_usd_micros budget_tokens spent_usd_micros spent_tokens",
+    "Sent": "inbox message_id inserted",
+    "Stale": "job_id",
+    "StepWritten": "value inserted status",
+    # Other arguments and results of RPC calls.
+    "Ack": "lease outcome enqueue",
+    "Awaiting": "scope name read_scopes deadline newer_than",
+    "Cancelled": "reason",
+    "ChildOutcome": "job_id kind state attempt max_attempts result errors",
+    "ClaimRound": "leased_by lease_until",
+    "Claimed": "jobs claimable",
+    "Continued": "result",
+    "CronRow": "name expression kind input opts paused timezone catch_up updated_at",
+    "Demand": "queue take",
+    "Ended": "job_id",
+    "Event": "job_id seq payload inserted_at",
+    "Expired": "job_id kind attempt",
+    "Failed": "error",
+    "Job": (
+        "id kind queue state input meta priority attempt max_attempts partition_key ready_at lease_until "
+        "leased_by await_scope await_name workflow_id wf_name wf_deps wf_ignore cron_name cron_slot "
+        "unique_key unique_mode parent_id budget_usd_micros budget_tokens spent_usd_micros spent_tokens "
+        "result errors cancel_requested inserted_at started_at finished_at"
+    ),
+    "JobFilter": "ids states queue kind workflow_id parent_id since before_id",
+    "Lease": "job_id attempt leased_by workflow_id parent_id",
+    "LimitedDemand": "demand limits local_limit",
+    "Limits": "global_limit rate partition",
+    "MemberState": "job_id name state",
+    "NodeRow": "incarnation node started_at beat_at claimed_at facts",
+    "OutboxRow": "seq at previous_seq previous_at entry error",
+    "Partition": "column key",
+    "Poke": "queue",
+    "QueueRow": "name opts paused paused_nodes updated_at",
+    "QueueStats": "queue ready scheduled running awaiting held paused failed oldest_ready_at stopped_at",
+    "Rate": "allowed period_s estimate resource",
+    "Reclaimed": "job_id kind leased_by state",
+    "Renewal": "renewed lost",
+    "Retried": "ready_at error",
+    "ScanResult": "jobs before_id",
+    "Signal": "scope name payload inserted_at",
+    "Snoozed": "until",
+    "Step": "job_id seq name value usd_micros tokens inserted_at",
+    "Succeeded": "result",
+    "Success": "job_id attempt leased_by result",
 }
 
 
@@ -72,17 +112,17 @@ class Layout(NamedTuple):
 
 @cache
 def get_layout(cls: type[Any]) -> Layout:
-    """Return the layout of a dataclass. One that is never stored has the order of its declaration."""
+    """Return the layout of a dataclass."""
     declared = {field.name: field for field in fields(cls) if (cls, field.name) not in SENT_SEPARATELY}
-    if cls not in STORED_FIELDS:
-        return Layout(tuple(declared), ())
-    original, _, later = STORED_FIELDS[cls].partition("+")
+    if cls.__name__ not in ENCODED_FIELDS:
+        raise TypeError(f"Add {cls.__name__} to ENCODED_FIELDS in {__name__}.")
+    original, _, later = ENCODED_FIELDS[cls.__name__].partition("+")
     names = original.split() + later.split()
     names += [name for name in declared if name not in names]
     added = tuple(declared[name] for name in names[len(original.split()) :])
     for field in added:
         if get_default(field) is MISSING:
-            raise TypeError(f"{cls.__name__}.{field.name} needs a default, because stored values lack it.")
+            raise TypeError(f"{cls.__name__}.{field.name} needs a default, because earlier releases omit it.")
     return Layout(tuple(names), added)
 
 

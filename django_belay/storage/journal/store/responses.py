@@ -22,7 +22,7 @@ TABLE: Final = "answers"
 #: A stored response is deleted after this long.
 IDLE_MS: Final = 3_600_000
 
-# The keys are part of the stored format. Each class also needs an entry in ``layouts.STORED_FIELDS``.
+# The keys are part of the stored format. Each class also needs an entry in ``layouts.ENCODED_FIELDS``.
 _RECORDS: Final[dict[str, type]] = {
     "Applied": Applied,
     "Controlled": Controlled,

@@ -1,0 +1,104 @@
+"""A journal owner of the previous release serves the current clients and workers, and the reverse."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.compat.scenario import PREVIOUS_RELEASE
+from tests.integration.workers import owner_pid
+from tests.prerequisites import ROOT, missing_tool
+
+QUEUES = {
+    "default": 5,
+    "limited": {"global_limit": 2, "rate": "100/s"},
+    "tenants": {"partition": ("input", "number"), "rate": {"allowed": 40, "period": 60, "per_key": True}},
+}
+JOBS = """
+    from django_belay import Cost, Workflow, queues, schedules, step
+
+    @step(cost=Cost(tokens=5))
+    def record(text: str) -> None:
+        note(text)
+
+    @job(backoff=[0.1])
+    def double(ctx, number: int):
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return number * 2
+
+    @job
+    def order(ctx):
+        ctx.on_abort(record, "refund")
+        ctx.emit("started")
+        doubled = ctx.map_children("parts", double, [{"number": 1}, {"number": 2}])
+        ctx.publish(doubled)
+        record("waiting")
+        name, _ = ctx.first(paid=lambda: ctx.wait_signal("paid"), closed=lambda: ctx.wait_signal("closed"))
+        return [name, ctx.receive().payload]
+"""
+START = """
+    with transaction.atomic():
+        order.using(unique="paid").enqueue()
+    order.using(unique="cancelled").enqueue()
+    flow = Workflow("numbers")
+    flow.add("first", double.using(queue="limited"), number=3)
+    flow.add("second", double.using(queue="tenants"), number=4, deps=["first"])
+    flow.enqueue()
+    queues.put("reports", limit=3)
+    schedules.put("yearly", "@yearly", double, {"number": 5}, paused=True)
+"""
+FINISH = """
+    import json
+    client.find("cancelled").cancel()
+    paid = client.find("paid")
+    paid.signal("paid")
+    client.send("paid", "thanks")
+    print(json.dumps({
+        "order": [paid.result(timeout=60), paid.published(), [event.payload for event in paid.events()]],
+        "doubled": sorted(one.result(timeout=60) for one in client.list_jobs(kind="shop.double")),
+        "schedules": [one.name for one in schedules.list()],
+    }))
+"""
+
+
+@pytest.fixture
+def previous_source(tmp_path_factory, pytestconfig):
+    command = ["git", "archive", PREVIOUS_RELEASE, "django_belay"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        missing_tool(pytestconfig, f"The Git history lacks {PREVIOUS_RELEASE}.")
+    source = tmp_path_factory.mktemp("previous")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
+    return source
+
+
+@pytest.mark.parametrize("storage", ["journal"])
+@pytest.mark.parametrize("older", ["owner", "client"])
+def test_jobs_finish(project, previous_source, older):
+    sources = {"owner": ROOT, "client": ROOT, older: previous_source}
+    project.create(
+        JOBS, 'BELAY["STORAGE"]["OPTIONS"]["auto_serve"] = False', QUEUES=QUEUES, SWEEP_INTERVAL=0.2
+    )
+    environment = {**project.environment, "PYTHONPATH": str(sources["owner"])}
+    project.environment["PYTHONPATH"] = str(sources["client"])
+    assert project.python("print(client.__file__)").startswith(str(sources["client"]))
+
+    command = [sys.executable, "manage.py", "belay_journal", "serve"]
+    with subprocess.Popen(command, cwd=project.path, env=environment) as owner:
+        try:
+            project.until(lambda: owner_pid(project.path / "journal"))
+            project.python(START)
+            project.start_worker()
+            project.until(lambda: project.notes() == ["waiting", "waiting"])
+            assert json.loads(project.python(FINISH)) == {
+                "order": [["paid", "thanks"], [2, 4], ["started"]],
+                "doubled": [2, 2, 4, 4, 6, 8],
+                "schedules": ["yearly"],
+            }
+            project.until(lambda: "refund" in project.notes())
+            assert "No problems detected" in project.manage("belay_stats").stdout
+            assert owner_pid(project.path / "journal") == owner.pid
+        finally:
+            owner.terminate()
