@@ -15,7 +15,7 @@ def main() -> None:
     from tests import suites
 
     options, _ = suites.parse(sys.argv[1:])
-    extra = "dev" if "browser" in options.suites else "test"
+    extra = "dev" if "browser" in options.suites or options.affected else "test"
     sys.exit(suites.main(bootstrap.enter(extra, module="tests", arguments=sys.argv[1:])))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,30 +22,8 @@ from hypothesis import HealthCheck, Phase, settings
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
+from tests.selection import add_markers, is_slow_module, needs_postgres, runs_without_full
 
-#: The tests under these paths are marked as slow, except for those in ``QUICK_MODULES``.
-SLOW_PATHS = (
-    "tests/admin/",
-    "tests/behaviour/journal/",
-    "tests/behaviour/postgres/",
-    "tests/compat/test_stored_data.py",
-    "tests/crash/",
-    "tests/integration/",
-)
-QUICK_MODULES = (
-    "tests/admin/test_overview.py",
-    "tests/integration/api/test_control.py",
-    "tests/integration/api/test_enqueue.py",
-    "tests/integration/api/test_handles.py",
-    "tests/integration/api/test_waits.py",
-    "tests/integration/api/test_workflows.py",
-    "tests/integration/commands/test_jobs.py",
-)
-#: The markers that the tests under a path get on each kind of ``store``. The first matching path applies.
-STORE_MARKERS = {
-    "tests/behaviour/engine/": {"postgres": "slow", "remote": "full", "recovering": "full"},
-    "tests/": {"remote": "slow", "recovering": "full"},
-}
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
 settings.register_profile(
@@ -68,6 +47,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--postgres", choices=SOURCES, help="the PostgreSQL server to use (default: the first available)")
     add("--stress", "--run-slow", action="store_true", help="also run the stress tests, which take minutes")
     add("--no-full", action="store_true", help="leave out the tests that only .ci/run --full runs")
+    add("--reverse", action="store_true", help="run the tests in reverse order")
+    add("--shuffle", type=int, metavar="SEED", help="run each module's tests in a random order")
     add("--require-vectors", action="store_true", help="fail if the contracts' test vectors are missing")
     add("--require-tools", action="store_true", help="fail tests that need a missing program or package")
     add(
@@ -91,10 +72,6 @@ def pytest_configure(config: pytest.Config) -> None:
                 raise pytest.UsageError(f"No test vectors at {VECTORS / name}. Set BELAY_SHARED_FIXTURES.")
 
 
-def is_slow_module(path: str) -> bool:
-    return path.startswith(SLOW_PATHS) and not path.startswith(QUICK_MODULES)
-
-
 def is_quick_run(config: pytest.Config) -> bool:
     return config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
 
@@ -107,23 +84,23 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    backend = config.getoption("--belay-storage")
     selected, deselected = [], []
     for item in items:
-        store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
-        markers = next((one for path, one in STORE_MARKERS.items() if item.nodeid.startswith(path)), {})
-        if store in markers:
-            item.add_marker(markers[store])
-        if is_slow_module(item.nodeid) or item.get_closest_marker("full"):
-            item.add_marker(pytest.mark.slow)
-        needs_postgres = item.get_closest_marker("postgres") or "postgres_server" in item.fixturenames
+        add_markers(item)
         is_excluded = (
             (is_quick_run(config) and item.get_closest_marker("slow"))
-            or (item.get_closest_marker("full") and config.getoption("--no-full"))
+            or (config.getoption("--no-full") and not runs_without_full(item, backend))
             or (item.get_closest_marker("stress") and not config.getoption("--stress"))
-            or (needs_postgres and config.getoption("--belay-storage") == "journal")
+            or (needs_postgres(item) and backend == "journal")
         )
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
+    if config.getoption("--reverse"):
+        selected.reverse()
+    if config.getoption("--shuffle") is not None:
+        random.Random(config.getoption("--shuffle")).shuffle(selected)
+        selected.sort(key=lambda item: item.path)
     items[:] = selected
 
 
@@ -154,6 +131,8 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if server := config.stash.get(SERVER_KEY, None):
         terminalreporter.write_line(f"Tests ran on {server}")
+    if config.getoption("--shuffle") is not None:
+        terminalreporter.write_line(f"Tests ran with --shuffle={config.getoption('--shuffle')}")
 
 
 @pytest.fixture(scope="session")

@@ -37,8 +37,8 @@ jobs:
       # The runner has Docker, which the tests would otherwise prefer to the embedded server.
       - name: Run the quick suite
         run: python3 -m tests --postgres=embedded
-      - name: Run the slow suite
-        run: python3 -m tests --postgres=embedded --suite=slow --no-full
+      - name: Run the slower suites
+        run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
 
   static:
     name: Linters, manual and distributions

@@ -361,8 +361,8 @@ def expected(target, name):
 
 def on(*targets):
     """Parametrize a test by target. With --dist=loadgroup, a target's tests share one process and worker."""
-    # The run on Celery itself checks only the expected values.
-    marks = {"celery": [pytest.mark.full], "postgres": [], "journal": []}
+    # The run on Celery itself checks only the expected values, and the journal's is a repeat.
+    marks = {"celery": [pytest.mark.full], "postgres": [], "journal": [pytest.mark.full]}
     params = [pytest.param(one, marks=[pytest.mark.xdist_group(one), *marks[one]]) for one in targets]
     return pytest.mark.parametrize("target", params, indirect=True, scope="module")
 

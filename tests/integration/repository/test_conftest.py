@@ -1,13 +1,17 @@
 """Test selection, prerequisites and the test runner."""
 
 import os
+import shlex
 import subprocess
 import sys
 
 import pytest
 
-from tests import suites
+from tests import selection, suites
+from tests.affected import AFFECTED_SUITES
+from tests.mutations.protections import PROTECTIONS
 from tests.prerequisites import ROOT
+from tests.unit.test_references import read_conformance
 
 
 def run_pytest(*arguments, **variables):
@@ -42,17 +46,71 @@ def test_missing_vectors_fail_only_if_required(tmp_path):
     assert "No test vectors" in result.stdout
 
 
-def test_quick_and_slow_suites_partition_the_tests():
-    path = "tests/behaviour/storage/test_events.py"
+def collect(*arguments):
+    result = run_pytest("--collect-only", *arguments)
+    assert result.returncode == 0, result.stdout
+    return [line for line in result.stdout.splitlines() if "::" in line]
 
-    def collect(*arguments):
-        output = run_pytest("--collect-only", "-o", f"testpaths={path}", *arguments).stdout
-        return [line for line in output.splitlines() if "::" in line]
 
-    quick, slow = collect(), collect("-m", "slow")
-    assert quick
-    assert slow
-    assert sorted(quick + slow) == sorted(collect(path))
+def test_quick_slow_and_process_suites_partition_the_tests():
+    paths = ["tests/behaviour/storage/test_events.py", "tests/compat/test_mixed_versions.py"]
+    collected = []
+    for suite in ("quick", "slow", "processes"):
+        collected += collect("-o", f"testpaths={' '.join(paths)}", *shlex.split(suites.SUITES[suite]))
+    assert sorted(collected) == sorted(collect(*paths))
+
+
+def test_listed_conformance_and_mutation_tests_run_without_full():
+    assert len(selection.DEFAULT_PROCESS_TESTS) <= selection.MAX_DEFAULT_PROCESS_TESTS
+    required = {test for entry in read_conformance() for test in entry["tests"]}
+    # These modules cannot be collected without the vectors, and no rule marks them.
+    required = {test for test in required if not test.startswith("tests/contract/")}
+    required |= {*selection.DEFAULT_PROCESS_TESTS, *(protection.test for protection in PROTECTIONS)}
+    collected = collect("--no-full", *sorted({test.partition("::")[0] for test in required}))
+    assert required - {*collected, *(test.partition("[")[0] for test in collected)} == set()
+
+
+@pytest.mark.full
+def test_order_can_be_reversed_or_shuffled():
+    path = "tests/projects/test_stopping.py"
+    usual, shuffled = collect(path), collect(path, "--shuffle=7")
+    assert collect(path, "--reverse") == usual[::-1]
+    assert collect(path, "--shuffle=7") == shuffled != usual
+    assert sorted(shuffled) == sorted(usual)
+
+
+def test_affected_runs_follow_committed_uncommitted_and_new_files(tmp_path, monkeypatch):
+    def git(*arguments):
+        subprocess.run(
+            ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com", *arguments], check=True
+        )
+
+    def change(path):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).touch()
+        return list(suites.list_runs(*suites.parse(["--affected", "base"])))
+
+    monkeypatch.chdir(tmp_path)
+    git("init")
+    git("commit", "--allow-empty", "--message=Start")
+    git("branch", "base")
+    assert change("CHANGELOG.md") == []
+    assert change("django_belay/contrib/celery/beat.py") == ["celery"]
+    git("add", ".")
+    git("commit", "--message=Change")
+    assert change("django_belay/static/admin.css") == ["celery", "browser"]
+    git("add", ".")
+    module = "tests/projects/test_new.py"
+    assert change(module) == ["celery", "browser", module, f"{module}, reversed"]
+    assert set(suites.SUITES) - set(change("django_belay/unknown.py")) == {"quick"}
+
+
+def test_rules_name_existing_files_and_suites():
+    for pattern, names in AFFECTED_SUITES.items():
+        assert list(ROOT.glob(pattern)), pattern
+        assert set(names.split()) <= set(suites.SUITES)
+    for start in (*selection.SLOW_PATHS, *selection.ON_BOTH_BACKENDS, *selection.PROCESS_PATHS):
+        assert list(ROOT.glob(start.partition("::")[0] + "*")), start
 
 
 @pytest.mark.parametrize(("codes", "expected"), [([0, 0], 0), ([1, 0], 1), ([0, 5], 0), ([5, 5], 1)])

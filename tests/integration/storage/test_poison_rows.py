@@ -45,26 +45,31 @@ pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 Plant = Callable[[], Any]
 
 
-@pytest.fixture
-def poison(request: pytest.FixtureRequest) -> Plant:
-    return POISONS[request.param]
+def plant_all() -> None:
+    for plant in POISONS.values():
+        with suppress(IntegrityError), transaction.atomic():  # Some rows have the same key.
+            plant()
 
 
-each_poison = pytest.mark.parametrize("poison", list(POISONS), indirect=True)
+#: Runs a test with all rows together, and under --full with each row alone.
+each_poison = pytest.mark.parametrize(
+    "poison",
+    [
+        pytest.param(plant_all, id="all"),
+        *(pytest.param(plant, id=name, marks=pytest.mark.full) for name, plant in POISONS.items()),
+    ],
+)
 
 
 @pytest.fixture
 def all_poisons() -> list[int]:
     """Insert all poison rows together, and return the job IDs except 0, which the client rejects."""
-    for plant in POISONS.values():
-        with suppress(IntegrityError), transaction.atomic():  # Some rows have the same key.
-            plant()
+    plant_all()
     return list(Job.objects.exclude(pk=0).values_list("pk", flat=True))
 
 
 @pytest.mark.slow
 @each_poison
-@pytest.mark.full
 def test_other_jobs_in_the_queue_finish(poison: Plant) -> None:
     before = jobs.echo.enqueue("before")
     poison()

@@ -1,0 +1,107 @@
+"""Which suite a test belongs to, and whether CI runs it by default. Paths are prefixes of test IDs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+#: The tests under these paths are slow, except for those in ``QUICK_MODULES``.
+SLOW_PATHS = (
+    "tests/admin/",
+    "tests/behaviour/journal/",
+    "tests/behaviour/postgres/",
+    "tests/compat/test_stored_data.py",
+    "tests/crash/",
+    "tests/integration/",
+)
+QUICK_MODULES = (
+    "tests/admin/test_overview.py",
+    "tests/integration/api/test_control.py",
+    "tests/integration/api/test_enqueue.py",
+    "tests/integration/api/test_handles.py",
+    "tests/integration/api/test_waits.py",
+    "tests/integration/api/test_workflows.py",
+    "tests/integration/commands/test_jobs.py",
+)
+#: The markers that the tests under a path get on each kind of ``store``. The first matching path applies.
+STORE_MARKERS = {
+    "tests/behaviour/engine/": {"postgres": "slow", "remote": "full", "recovering": "full"},
+    "tests/": {"remote": "slow", "recovering": "full"},
+}
+
+#: Without --full, the API's tests run only on the journal, which is faster, and other tests only on PostgreSQL.
+API = "tests/integration/api/"
+ON_BOTH_BACKENDS = (
+    *QUICK_MODULES,
+    f"{API}test_compensations.py",
+    f"{API}test_continued_jobs.py::test_parent_gets_one_outcome_per_child",
+    f"{API}test_cron.py::test_unknown_kind_in_a_row_with_our_marker_fires",
+    f"{API}test_debounce.py",
+    f"{API}test_divergences.py",
+    f"{API}test_forks.py",
+    f"{API}test_generated_changes.py",
+    f"{API}test_messages.py",
+    f"{API}test_rate_flags.py",
+    f"{API}test_recovery_model.py",
+    f"{API}test_serial.py",
+    f"{API}test_tasks_backend.py::test_partition_reads_the_tasks_argument",
+    f"{API}test_transactions.py",
+    "tests/integration/storage/",
+    "tests/integration/testing/test_drain.py",
+    "tests/integration/testing/test_tools.py",
+    "tests/integration/worker/test_order_of_commits.py",
+)
+
+#: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
+PROCESS_FIXTURES = {"browser", "example", "project", "ready", "shared_site", "start_worker"}
+PROCESS_PATHS = (
+    "tests/crash/test_idle_owner.py",
+    "tests/crash/test_kill.py",
+    "tests/crash/test_owner",
+    "tests/crash/test_two_projects.py",
+    "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written",
+    "tests/platforms/",
+    "tests/projects/test_outbox.py",
+    "tests/projects/test_pages_without_owner.py",
+)
+MAX_DEFAULT_PROCESS_TESTS = 60
+DEFAULT_PROCESS_TESTS = [
+    line
+    for line in Path(__file__).with_name("default_process_tests.txt").read_text().splitlines()
+    if line and not line.startswith("#")
+]
+
+
+def is_slow_module(path: str) -> bool:
+    return path.startswith(SLOW_PATHS) and not path.startswith(QUICK_MODULES)
+
+
+def needs_postgres(item: pytest.Function) -> bool:
+    return bool(item.get_closest_marker("postgres")) or "postgres_server" in item.fixturenames
+
+
+def add_markers(item: pytest.Function) -> None:
+    store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
+    markers = next((one for path, one in STORE_MARKERS.items() if item.nodeid.startswith(path)), {})
+    if store in markers:
+        item.add_marker(markers[store])
+
+    if PROCESS_FIXTURES.intersection(item.fixturenames) or item.nodeid.startswith(PROCESS_PATHS):
+        item.add_marker("process")
+        item.add_marker("slow")
+    if is_slow_module(item.nodeid) or item.get_closest_marker("full"):
+        item.add_marker("slow")
+
+
+def runs_without_full(item: pytest.Function, backend: str) -> bool:
+    """Return whether a plain ``.ci/run`` runs a test when the Django project uses ``backend``."""
+    if item.get_closest_marker("full"):
+        return False
+    if item.get_closest_marker("process") and item.nodeid not in DEFAULT_PROCESS_TESTS:
+        return False
+    if item.nodeid.startswith(ON_BOTH_BACKENDS):
+        return True
+    if item.nodeid.startswith(API) and not needs_postgres(item):
+        return backend == "journal"
+    return backend == "postgres"
