@@ -1,4 +1,14 @@
-"""Operations that are postponed until the current transaction commits."""
+"""Operations that are postponed until the current transaction commits.
+
+Django calls a transaction's ``on_commit()`` callbacks in order, and skips the rest when one raises. Ours are:
+
+1. Probes, which note the commit.
+2. ``JoiningDeferred`` writes.
+3. Other operations, among the project's callbacks in the order of the calls. Each has a fallback.
+
+For example, after ``on_commit(send_mail); first.retry(); second.cancel()``, an error in ``send_mail()`` logs that the
+retry was skipped, cancels the second job, and then propagates.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +19,7 @@ from django.db import connections, transaction
 
 from django_belay._compat.django import (
     get_commit_callbacks_token,
+    guard_last_callback,
     is_test_block,
     list_commit_callbacks,
     prioritize_last_callback,
@@ -25,23 +36,28 @@ class Deferred(Generic[T]):
     """The result of an operation that runs after the current transaction commits.
 
     It never runs if the transaction is rolled back. Unless it is stored in the journal's outbox, it is an
-    ``on_commit()`` callback, which is lost if the process dies just after the commit.
+    ``on_commit()`` callback, which is lost if the process dies just after the commit. If an earlier callback
+    raises an exception, the operation still runs, unless it would start work. It is then skipped and logged.
     """
 
     #: Whether the operation was committed to the outbox while the journal owner was unavailable.
     is_delayed = False
 
-    def __init__(self, work: Callable[[], T], description: str) -> None:
+    def __init__(self, work: Callable[[], T], description: str, *, starts_work: bool = False) -> None:
         self._work: Callable[[], T] | None = work
         self._description = description
+        self._starts_work = starts_work
+        self._is_skipped = False
         self._value: T | None = None
         self._error: Exception | None = None
         self._is_done = False
 
     @classmethod
-    def until_commit(cls, work: Callable[[], T], *, using: str, description: str) -> Self:
+    def until_commit(
+        cls, work: Callable[[], T], *, using: str, description: str, starts_work: bool = False
+    ) -> Self:
         """Schedule ``work`` to run when the transaction on the database ``using`` commits."""
-        return cls(work, description).schedule(using)
+        return cls(work, description, starts_work=starts_work).schedule(using)
 
     @classmethod
     def of(cls, value: T) -> Self:
@@ -58,7 +74,20 @@ class Deferred(Generic[T]):
                 f"{using!r}. Use transaction.atomic(using={using!r}) instead of turning autocommit off."
             )
         transaction.on_commit(self.run, using=using)
+        self._protect(connection)
         return self
+
+    def _protect(self, connection: Any) -> None:
+        """Prepare for an error in one of the project's callbacks."""
+        set_fallback(connection, self._skip if self._starts_work else self.run)
+
+    def _skip(self) -> None:
+        self._is_skipped = True
+        logger.error(
+            "Skipped %s because an earlier on_commit() callback raised an exception. The transaction has "
+            "committed, so repeat the operation if it is still needed.",
+            self._description,
+        )
 
     @property
     def is_done(self) -> bool:
@@ -69,9 +98,13 @@ class Deferred(Generic[T]):
         """Return the operation's result, or raise the exception that it raised.
 
         Raises:
-            StillDeferred: The transaction has not committed yet, or was rolled back.
+            StillDeferred: The transaction has not committed yet or was rolled back, or the operation was skipped.
             Unavailable: The operation is in the outbox, and no journal owner took it within ten seconds.
         """
+        if self._is_skipped:
+            raise StillDeferred(
+                f"Skipped {self._description} because an earlier on_commit() callback raised an exception."
+            )
         if not self._is_done:
             raise StillDeferred(
                 f"The result of {self._description} is not available because the transaction has not "
@@ -104,7 +137,7 @@ class Deferred(Generic[T]):
     def __repr__(self) -> str:
         awaited = "the journal" if self.is_delayed else "commit"
         state = "failed" if self._error else "done" if self._is_done else f"waiting for {awaited}"
-        return f"<Deferred {self._description}: {state}>"
+        return f"<Deferred {self._description}: {'skipped' if self._is_skipped else state}>"
 
 
 class DeferredOperation(Deferred[T]):
@@ -125,20 +158,47 @@ class JoiningDeferred(DeferredOperation[T]):
     #: The IDs of the jobs that the write inserts.
     job_ids: frozenset[int] = frozenset()
 
-    def schedule(self, using: str) -> Self:
-        super().schedule(using)
-        connection = transaction.get_connection(using)
-        # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
-        if connection.in_atomic_block and not is_test_block(connection, 0):
-            prioritize_last_callback(connection, lambda callback: is_probe(callback) or _is_joining(callback))
-        return self
+    def _protect(self, connection: Any) -> None:
+        if _can_reorder(connection):
+            prioritize_last_callback(connection, _has_priority)
 
 
-class CommitProbe:
-    """A commit callback that shows how the open block ends. It runs before the others, which may fail."""
+def set_fallback(connection: Any, fallback: Callable[[], object]) -> None:
+    """Call ``fallback`` in place of the newest ``on_commit()`` callback if an earlier one raises."""
+
+    def fall_back() -> None:
+        try:
+            fallback()
+        except Exception:  # It must not replace the project's exception.
+            logger.exception("Error in an operation after the transaction committed.")
+
+    enable = guard_last_callback(connection, fall_back, _has_priority) if _can_reorder(connection) else None
+    if enable is not None:
+        connection.on_commit(Probe(enable))
+        prioritize_last_callback(connection, is_probe)
+
+
+def _can_reorder(connection: Any) -> bool:
+    # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
+    return bool(connection.in_atomic_block) and not is_test_block(connection, 0)
+
+
+class Probe:
+    """A commit callback that belongs before the others, which may fail."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback = callback
+
+    def __call__(self) -> None:
+        self._callback()
+
+
+class CommitProbe(Probe):
+    """A probe that shows how the open block ends."""
 
     def __init__(self, connection: Any, callback: Callable[[], None]) -> None:
-        self._connection, self._callback = connection, callback
+        super().__init__(callback)
+        self._connection = connection
         self.is_committed = False
         connection.on_commit(self)
         prioritize_last_callback(connection, is_probe)
@@ -155,7 +215,11 @@ class CommitProbe:
 
 
 def is_probe(callback: object) -> bool:
-    return isinstance(callback, CommitProbe)
+    return isinstance(callback, Probe)
+
+
+def _has_priority(callback: object) -> bool:
+    return is_probe(callback) or _is_joining(callback)
 
 
 def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[JoiningDeferred[Any]]:

@@ -160,7 +160,7 @@ class JobFunction(Generic[P, R_co]):
             return JobHandle.of_insertion(insert_many([job], now))
 
         return Deferred.until_commit(
-            insert, using=_transaction_alias(), description=f"enqueueing {self.kind}"
+            insert, using=_transaction_alias(), description=f"enqueueing {self.kind}", starts_work=True
         )
 
     def send(

@@ -25,7 +25,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
 from django_belay.contract.names import is_reserved, parse_job_scope, sleep_step
 from django_belay.contract.state import INCOMPLETE, TERMINAL
-from django_belay.deferred import Deferred
+from django_belay.deferred import Deferred, set_fallback
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
@@ -574,7 +574,9 @@ def _check_fixture_row(sender: Any, instance: Any, using: str, **_: Any) -> None
             )
         # loaddata ends by resetting the sequence to the highest ID in the table, so that IDs would be reused.
         [(highest,)] = session.run("reserve_job_id", {"id": job_id})
-        transaction.on_commit(partial(session.run, "reserve_job_id", {"id": highest}), using)
+        reserve = partial(session.run, "reserve_job_id", {"id": highest})
+        transaction.on_commit(reserve, using)
+        set_fallback(session.connection, reserve)
 
 
 def _is_stored(row: Any, using: str) -> bool:

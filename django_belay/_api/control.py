@@ -14,7 +14,7 @@ from django_belay._api import legacy, parking
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import validation
-from django_belay.contract.actions import Action, Cancel, Erase
+from django_belay.contract.actions import Action, Cancel, Erase, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.validation import check_number
@@ -223,23 +223,36 @@ def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = F
             "transaction. Omit join to run the operation after the commit."
         )
     if not (client.outbox and (posted := client.outbox.post(write, then, now=_now()))):
-        return after_commit(work, description=str(write), run_first=write.joins)
+        return after_commit(
+            work, description=str(write), run_first=write.joins, starts_work=_starts_work(write)
+        )
     if in_transaction:
         return posted
     return posted.get() if posted.is_done else cast(T, SimpleLazyObject(posted.get))
 
 
-def after_commit(work: Callable[[], T], *, description: str, run_first: bool = False) -> T | Deferred[T]:
+def _starts_work(write: writes.BaseWrite[R]) -> bool:
+    """Return whether a write makes a job run, which may need the work of earlier ``on_commit()`` callbacks."""
+    if not isinstance(write, writes.Control):
+        return isinstance(write, writes.RetryWorkflow)
+    if isinstance(write.action, Reschedule):
+        return write.action.ready_at <= _now()
+    return isinstance(write.action, Retry | Unfreeze)
+
+
+def after_commit(
+    work: Callable[[], T], *, description: str, run_first: bool = False, starts_work: bool = False
+) -> T | Deferred[T]:
     """Run ``work`` now, or after the commit if the caller has an open transaction.
 
-    ``run_first`` defers it with a ``JoiningDeferred``.
+    ``run_first`` defers it with a ``JoiningDeferred``. ``starts_work`` skips it if an earlier callback raises.
     """
     session = storage_for_client().session
     if not session.is_in_callers_transaction():
         return work()
     deferred = JoiningDeferred if run_first else DeferredOperation
     testcase_commits.watch(session.connection)
-    return deferred.until_commit(work, using=session.alias, description=description)
+    return deferred.until_commit(work, using=session.alias, description=description, starts_work=starts_work)
 
 
 def check_id(job_id: int | str) -> int:

@@ -113,7 +113,10 @@ def last_savepoint_number(connection: Any) -> int:
 
 def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[Callback]:
     """Return the pending ``on_commit()`` callbacks, except those added inside the savepoint ``outside``."""
-    return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
+    callbacks = (
+        callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints
+    )
+    return [callback.callback if isinstance(callback, _Guarded) else callback for callback in callbacks]
 
 
 def get_commit_callbacks_token(connection: Any) -> object:
@@ -132,6 +135,53 @@ def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback],
     entries = connection.run_on_commit
     last = entries.pop()
     entries.insert(bisect_left(entries, True, key=lambda entry: not has_priority(entry[1])), last)
+
+
+class _Guarded:
+    """An ``on_commit()`` callback that calls the fallbacks of the later ones if it raises."""
+
+    def __init__(self, callback: Callback, fallbacks: dict[object, Callback]) -> None:
+        self.callback = callback
+        #: The fallbacks of the transaction's callbacks that have been committed and not yet called.
+        self.fallbacks = fallbacks
+
+    def __call__(self) -> None:
+        self.fallbacks.pop(self, None)
+        try:
+            self.callback()
+        except BaseException:
+            for fallback in self.fallbacks.values():
+                fallback()
+            self.fallbacks.clear()
+            raise
+
+
+def guard_last_callback(
+    connection: Any, fallback: Callback, has_priority: Callable[[Callback], bool]
+) -> Callback | None:
+    """Call ``fallback`` in place of the last ``on_commit()`` callback if an earlier one without priority raises.
+
+    Return the function that enables this, or ``None`` if there is no such callback. Call it at the commit, unless
+    a savepoint's rollback has discarded the last callback.
+    """
+    entries = connection.run_on_commit
+    if len(entries) <= 1 or has_priority(entries[-2][1]):
+        return None
+    fallbacks: dict[object, Callback] = {}
+    unguarded = []
+    for index in reversed(range(len(entries))):
+        savepoints, callback, is_robust = entries[index]
+        if isinstance(callback, _Guarded):  # So are those before it.
+            fallbacks = callback.fallbacks
+            break
+        if has_priority(callback):
+            break
+        if not is_robust:
+            unguarded.append((index, savepoints, callback))
+    for index, savepoints, callback in unguarded:
+        entries[index] = savepoints, _Guarded(callback, fallbacks), False
+    last = entries[-1][1]
+    return lambda: fallbacks.update({last: fallback})
 
 
 def has_execute_wrappers(connection: Any) -> bool:

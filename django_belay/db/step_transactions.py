@@ -11,7 +11,7 @@ from django_belay import conf
 from django_belay._compat.django import count_commit_callbacks, is_test_block, list_commit_callbacks
 from django_belay.db import storage_for_client
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import CommitProbe, is_probe
+from django_belay.deferred import CommitProbe, is_probe, set_fallback
 from django_belay.storage.base import Storage
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.postgres.statements import statement
@@ -123,4 +123,5 @@ class _Transaction:
         if not connection.in_atomic_block:  # Django reports nothing about a manual transaction.
             return lambda: False
         connection.on_commit(commit)
+        set_fallback(connection, commit)
         return lambda: not committed and commit not in list_commit_callbacks(connection)

@@ -17,6 +17,7 @@ from django_belay._compat.django import (
     intercept_cursors,
     prioritize_last_callback,
 )
+from django_belay.deferred import Probe
 from django_belay.engine.durable.calls.sequences import list_handled
 from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
@@ -78,7 +79,7 @@ class Binding:
         """If a cancelled query aborted the open block, make its commit fail. It would appear to succeed."""
         if has_open_block(self.connection) and self._is_transaction_aborted():
             self._is_commit_guarded = True
-            self.connection.on_commit(self._check_commit)
+            self.connection.on_commit(Probe(self._check_commit))
             prioritize_last_callback(self.connection, lambda _: False)
 
     def _check_commit(self) -> None:

@@ -140,6 +140,16 @@ def test_commit_callback_of_a_step_is_not_lost(bench: Workbench) -> None:
     assert (bench.run().state, calls) == ("succeeded", ["sent"])
 
 
+def test_failing_commit_callback_does_not_count_as_a_rollback(bench: Workbench) -> None:
+    def run(ctx) -> None:
+        for _ in range(2):
+            with suppress(ZeroDivisionError), transaction.atomic():
+                transaction.on_commit(lambda: 1 / 0)
+                ctx.step("order", create.__wrapped__, "order")
+
+    assert (bench.run_once(run).state, calls) == ("succeeded", ["order"])
+
+
 def test_step_that_breaks_the_transaction_is_not_recorded(bench: Workbench) -> None:
     def break_block() -> None:
         Group.objects.create(name="twice")
