@@ -6,7 +6,7 @@ import atexit
 import os
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.signals import request_started
 from django.db.models.signals import post_migrate, pre_migrate
@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay._compat.django import prepend_router
 from django_belay.databases import ROUTER
+from django_belay.registry import registry
 
 
 class BelayConfig(AppConfig):
@@ -25,8 +26,12 @@ class BelayConfig(AppConfig):
     verbose_name = _("Background jobs")
     default_auto_field = "django.db.models.BigAutoField"
 
+    def import_models(self) -> None:
+        super().import_models()
+        registry.discover = _discover_jobs
+
     def ready(self) -> None:
-        from django_belay import checks, conf, routers  # noqa: F401 - importing checks registers them
+        from django_belay import checks, conf  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
         from django_belay.conf._default_journal import is_supported
         from django_belay.db import temporary_directories
@@ -40,23 +45,41 @@ class BelayConfig(AppConfig):
         atexit.register(temporary_directories.remove_all, os.getpid())
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
-        if config.journal is not None:
-            prepend_router(routers.BelayRouter(), ROUTER)
-            if is_supported():  # Spare the first enqueue this import, as it may hold the write lock.
-                import django_belay.db.journal  # noqa: F401
+        self.install_router()
+        if config.journal is not None and is_supported():
+            # Spare the first enqueue this import, as it may hold the write lock.
+            import django_belay.db.journal  # noqa: F401
         discovery.track_startup()
-        if config.autodiscover:
-            autodiscover_modules(config.autodiscover)
-        if _has_tasks():
-            # Workers only run tasks that @task has registered. They never import a path stored in a job.
-            autodiscover_modules("tasks")
-        if config.autodiscover_tasks:
-            discovery.import_tasks_modules()
+        _discover_jobs()
         if config.celery is not None:
             from django_belay.contrib.celery import install
 
             install(config.celery)
         startup.on_ready(self)
+
+    def install_router(self) -> None:
+        from django_belay import conf, routers
+
+        config, _problems = conf.read(getattr(settings, "BELAY", {}))
+        if config.journal is not None:
+            prepend_router(routers.BelayRouter(), ROUTER)
+
+
+def _discover_jobs() -> None:
+    from django_belay import conf
+    from django_belay._api import discovery
+
+    if not apps.models_ready:
+        return
+    registry.discover = None
+    config, _problems = conf.read(getattr(settings, "BELAY", {}))
+    if config.autodiscover:
+        autodiscover_modules(config.autodiscover)
+    if _has_tasks():
+        # Workers only run tasks that @task has registered. They never import a path stored in a job.
+        autodiscover_modules("tasks")
+    if config.autodiscover_tasks:
+        discovery.import_tasks_modules()
 
 
 def _note_request(**_: Any) -> None:

@@ -12,6 +12,7 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, ClassVar, Final, NoReturn
 
+from django.apps import apps
 from django.db import IntegrityError, models, transaction
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
@@ -19,7 +20,7 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
 from django_belay import client, conf
-from django_belay._compat.django import replace_internal_writes
+from django_belay._compat.django import is_setting_up, replace_internal_writes
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
@@ -46,6 +47,13 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
     abulk_create = abulk_update = _reject_write
 
     _reject_write.alters_data = True  # type: ignore[attr-defined]
+
+    @property
+    def db(self) -> str:
+        if is_setting_up():  # The ready() of an earlier app runs before ours.
+            app_config: Any = apps.get_app_config("belay")
+            app_config.install_router()
+        return super().db
 
     def dates(self, field_name: str, *args: Any, **kwargs: Any) -> Any:
         """Return ``QuerySet.dates()``, ignoring timestamps outside the range of ``datetime``."""

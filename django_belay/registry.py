@@ -147,6 +147,8 @@ class Registry:
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self.on_register: Callable[[JobDefinition], None] | None = None
+        #: Imports the project's jobs, for the ``ready()`` of an app that comes before this one.
+        self.discover: Callable[[], None] | None = None
         self.extensions: list[Extension] = []
 
     def load(self) -> None:
@@ -179,6 +181,9 @@ class Registry:
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
         definition = self.find(kind)
+        if definition is None and self.discover is not None:
+            self.discover()
+            definition = self.find(kind)
         if definition is None:
             raise UnknownKind(self._unknown_kind_message(kind))
         return definition

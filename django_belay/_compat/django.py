@@ -44,6 +44,11 @@ def get_all_settings() -> dict[str, Any]:
     return {name: value for name, value in vars(cast(Any, settings)._wrapped).items() if name.isupper()}
 
 
+def is_setting_up() -> bool:
+    """Return whether ``django.setup()`` is loading the apps."""
+    return not apps.ready and apps.loading
+
+
 def finish_setup(current: AppConfig) -> None:
     """Do the rest of ``django.setup()`` from an app's ``ready()`` that will not return."""
     configs = list(apps.get_app_configs())

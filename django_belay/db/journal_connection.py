@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -24,9 +24,10 @@ from django.conf import ENVIRONMENT_VARIABLE
 from django.db import Error
 
 from django_belay import conf, db
+from django_belay._compat.django import is_setting_up
 from django_belay.db.outbox.relay import WAIT_S, Relay, deliver, own_connection
 from django_belay.db.outbox.table import Chain
-from django_belay.db.store_client import Call, StoreClient
+from django_belay.db.store_client import Call, Policy, StoreClient
 from django_belay.db.transactions import call_in_thread
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
@@ -55,9 +56,17 @@ REQUEST_TIMEOUT_S: Final = 10.0
 SUPERVISOR_TAKEOVER_S: Final = 1.0
 #: An owner that a client started exits after this long without connections.
 IDLE_EXIT_S: Final = 60
+#: Set in an owner that a client started, whose ``sys.argv`` may be that of its parent's program.
+_OWNER_VARIABLE: Final = "BELAY_IS_JOURNAL_OWNER"
+_SETUP_HINT: Final = (
+    "This call was made while Django was starting, as in AppConfig.ready(), so the commands that repair "
+    'the journal may fail too. Define schedules in BELAY["CRONS"], and make other calls in a post_migrate receiver.'
+)
 
 #: The owner processes that this process has started, including any that are not serving yet.
 started_owners: Final[list[subprocess.Popen[bytes]]] = []
+#: The owner that this process became while Django was starting, for ``belay_journal serve`` to continue with.
+early_owners: Final[list[Owner]] = []
 
 
 def journal_directory(options: conf.JournalOptions) -> JournalDirectory:
@@ -110,12 +119,19 @@ def try_serve(journal: JournalDirectory, options: conf.JournalOptions) -> Owner 
     return owner
 
 
+def is_owner_process() -> bool:
+    """Return whether this process runs ``belay_journal serve``, even if it is still loading the project."""
+    return _OWNER_VARIABLE in os.environ or sys.argv[1:3] == ["belay_journal", "serve"]
+
+
 def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
     """Return the reason that this process cannot start a journal owner, or ``None`` if it can."""
     if options.dedicated_owner:
         return "dedicated_owner is on"
     if not options.auto_serve:
         return "auto_serve is off"
+    if is_owner_process():  # The new owner would run the same code, and start the next.
+        return "this process is itself an owner"
     for server in ("uwsgi", "mod_wsgi"):
         if server in sys.modules:
             return f"Python is embedded in {server}"
@@ -151,7 +167,7 @@ def start_detached(options: conf.JournalOptions) -> subprocess.Popen[bytes]:
             stdout=log,
             stderr=log,
             start_new_session=True,
-            env=child_environment(),
+            env={**child_environment(), _OWNER_VARIABLE: "1"},
         )
     finally:
         os.close(log)
@@ -320,6 +336,47 @@ class OpenPerCall:
                 f"{auto_serve_blocker(self._options)}. "
                 "Run 'manage.py belay_worker' or 'manage.py belay_journal serve'."
             )
+
+
+class GuardStartup:
+    """Adds to a policy the handling of calls during ``django.setup()``, which every owner and command repeats.
+
+    An owner process starts to serve at its first call, instead of waiting for itself. No call leaves a connection
+    open, because an owner that has one neither times out nor releases the store for ``belay_journal``.
+    """
+
+    def __init__(self, make_policy: Callable[[], Policy], options: conf.JournalOptions) -> None:
+        self._make_policy = make_policy
+        self._policy = make_policy()
+        self._options = options
+
+    def run(self, call: Call[T]) -> T:
+        if not is_setting_up():
+            return self._policy.run(call)
+        try:
+            # Another thread could still be opening the store when the command looks for an early owner.
+            is_main_thread = threading.current_thread() is threading.main_thread()
+            if is_owner_process() and is_main_thread and not early_owners:
+                self._serve()
+            with closing(self._make_policy()) as policy:
+                return policy.run(call)
+        except (Unavailable, JournalError) as error:
+            error.args = (f"{error} {_SETUP_HINT}",)
+            raise
+
+    def listener(self) -> Listener | None:
+        return self._policy.listener()
+
+    def close(self) -> None:
+        self._policy.close()
+
+    def _serve(self) -> None:
+        journal = journal_directory(self._options)
+        if _OWNER_VARIABLE in os.environ or "--no-create" in sys.argv:
+            journal.check_store_exists()
+        owner = try_serve(journal, self._options)
+        if owner is not None:
+            early_owners.append(owner)
 
 
 def store_bytes(journal: JournalDirectory) -> int:

@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from django_belay import conf
@@ -15,6 +16,7 @@ from django_belay.engine.launcher import OrphanReaper, set_up_service_process
 from django_belay.exceptions import ConfigurationError, JournalError, JournalLocked
 from django_belay.management.journal_access import is_release_requested
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.owner import Owner
 
 #: How long to wait for a killed or exiting owner to release the journal's lock.
 LOCK_TIMEOUT_S = 2.0
@@ -54,8 +56,9 @@ def serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         # Set the event in another thread, because the interrupted main thread may hold the event's lock.
         signal.signal(number, lambda _number, _frame: threading.Thread(target=stop.set).start())
+    early_owner = _take_early_owner(journal, idle_exit_s)
     try:
-        owner = journal_connection.open_owner(
+        owner = early_owner or journal_connection.open_owner(
             journal, options, wait_s=LOCK_TIMEOUT_S, idle_exit_s=idle_exit_s
         )
     except JournalLocked:
@@ -67,11 +70,24 @@ def serve(
     orphans = OrphanReaper()
     signal.signal(signal.SIGCHLD, lambda _number, _frame: orphans.reap())
     with owner:
-        owner.start()
+        if early_owner is None:
+            owner.start()
         log(f"Process {os.getpid()} is serving the journal {journal.directory}")
         owner.join_until_idle(stop, lambda: is_release_requested(journal))
         log(f"Process {os.getpid()} is releasing the journal {journal.directory}")
     return True
+
+
+def _take_early_owner(journal: JournalDirectory, idle_exit_s: float | None) -> Owner | None:
+    """Return the owner that has served the journal since a call in ``AppConfig.ready()``, if there is one."""
+    if not journal_connection.early_owners:
+        return None
+    owner = journal_connection.early_owners.pop()
+    if owner.journal_dir.store != journal.store:
+        owner.close()
+        return None
+    owner.options = replace(owner.options, idle_exit_s=idle_exit_s)
+    return owner
 
 
 def _disable_full_collections() -> None:

@@ -10,8 +10,10 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from django.apps import apps
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
@@ -156,3 +158,53 @@ def test_every_operation_is_known_by_its_name() -> None:
     """``Call`` finds an operation by the name of its function, which a decorator or an alias could change."""
     for name, method in inspect.getmembers(JournalOperations, inspect.isfunction):
         assert name.startswith("_") or method.__name__ == name
+
+
+@pytest.fixture
+def configure(settings, options, monkeypatch):
+    """Return a function that configures the journal and returns its client, which must start no owner."""
+    monkeypatch.setattr(journal_connection, "start_detached", lambda _: pytest.fail("Started an owner."))
+
+    def configure(**extra):
+        values = {"directory": options.directory, "durability": "write", **extra}
+        settings.BELAY = {"STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": values}}
+        return journal._shared_store()
+
+    return configure
+
+
+@pytest.mark.parametrize("is_dedicated", [False, True])
+def test_owner_serves_its_own_calls_during_setup(configure, monkeypatch, is_dedicated) -> None:
+    monkeypatch.setattr("sys.argv", ["manage.py", "belay_journal", "serve"])
+    store = configure(dedicated_owner=is_dedicated)
+    with patch.object(apps, "ready", False):
+        [inserted] = store.insert_jobs([NewJob(kind="k")], now=NOW)
+    with journal_connection.early_owners.pop() as owner:
+        assert owner.storage.get_job(inserted.job_id).kind == "k"
+        wait_until(lambda: not owner._server.clients)
+
+
+def test_call_during_setup_respects_no_create(configure, options, monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["manage.py", "belay_journal", "serve", "--no-create"])
+    with patch.object(apps, "ready", False), pytest.raises(Unavailable, match="no longer exists"):
+        configure().list_jobs(JobFilter(), limit=1)
+    assert not journal_directory(options).store.exists()
+
+
+def test_owner_does_not_start_an_owner(configure, monkeypatch) -> None:
+    monkeypatch.setenv("BELAY_IS_JOURNAL_OWNER", "1")
+    assert configure().list_jobs(JobFilter(), limit=1) == []
+
+
+def test_error_during_setup_names_the_alternatives(configure, monkeypatch) -> None:
+    monkeypatch.setattr(journal_connection, "REQUEST_TIMEOUT_S", 0.05)
+    store = configure(dedicated_owner=True)
+    with patch.object(apps, "ready", False), pytest.raises(Unavailable, match=r"CRONS.*post_migrate"):
+        store.list_jobs(JobFilter(), limit=1)
+
+
+def test_other_thread_leaves_the_store_to_the_serve_command(configure, options, monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["manage.py", "belay_journal", "serve"])
+    with patch.object(apps, "ready", False), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(configure().list_jobs, JobFilter(), limit=1).result() == []
+    assert not journal_directory(options).is_locked()

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -24,6 +24,7 @@ from weakref import WeakValueDictionary
 from django.db import Error, OperationalError, connections
 
 from django_belay import conf, db
+from django_belay._compat.django import is_setting_up
 from django_belay.conf._default_journal import has_deferred_transactions
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
@@ -35,6 +36,7 @@ from django_belay.exceptions import BelayError, JournalError, JournalLocked, NoR
 from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue, Entry, Send, Write
 from django_belay.storage.journal.files.disk import write_file
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
+from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error, encode_error
 from django_belay.storage.journal.rpc.handshake import ConnectionRejected
@@ -339,11 +341,17 @@ class Outbox:
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
         no other process is opening the store.
         """
+        if is_setting_up():  # Like GuardStartup, leave no connection open.
+            with closing(journal_connection.running_owner(self._options)) as owner:
+                return self._call_owner(call, owner)
+        return self._call_owner(call, self.running_owner)
+
+    def _call_owner(self, call: Callable[[JournalOperations], T], owner: RemoteStore) -> T:
         if not self.session.is_joined() and active_run():
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):
             try:
-                return call(self.running_owner)
+                return call(owner)
             except Unavailable:
                 if self._options.dedicated_owner or self.journal.is_locked():
                     raise
@@ -354,7 +362,7 @@ class Outbox:
                 raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
-            return call(self.running_owner.with_deadline(deadline))
+            return call(owner.with_deadline(deadline))
         except Unavailable:
             if time.monotonic() >= deadline:
                 with suppress(OSError):
