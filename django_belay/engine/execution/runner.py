@@ -314,7 +314,7 @@ def _load(attempt: Attempt) -> None:
     try:
         attempt.calls.cleanup.load()
     except (BelayError, Interrupt) as error:
-        attempt.calls.stop = error
+        attempt.calls.replace_stop(error)
         raise
 
 

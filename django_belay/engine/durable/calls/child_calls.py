@@ -72,13 +72,14 @@ class ChildCall:
                     CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
                 )
             if read_value(record)["input"] not in digests:
-                calls.stop = StepMismatch(
-                    f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
-                    "Compute changing values, such as the time or a query's results, in a step. If the code has "
-                    "changed, revert the change or guard it with patched(). "
-                    f"To repeat the job's work from {name!r} instead, fork it from there."
+                raise calls.replace_stop(
+                    StepMismatch(
+                        f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
+                        "Compute changing values, such as the time or a query's results, in a step. If the code has "
+                        "changed, revert the change or guard it with patched(). "
+                        f"To repeat the job's work from {name!r} instead, fork it from there."
+                    )
                 )
-                raise calls.stop
         ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
 
     def create_wait(self) -> ChildrenWait:

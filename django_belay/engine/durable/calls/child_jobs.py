@@ -91,11 +91,12 @@ class ChildJobs:
             read_value(record)["input"] not in identities if record else step and len(read_ids(step)) != count
         )
         if has_changed and self._steps.is_tracked(SPAWN + name):
-            self._calls.stop = StepReused(
-                f"Job {self._run.job.id} used the name {name!r} for two different spawns. Give each spawn its "
-                "own name, for example by adding the number of the batch."
+            raise self._calls.replace_stop(
+                StepReused(
+                    f"Job {self._run.job.id} used the name {name!r} for two different spawns. Give each spawn its "
+                    "own name, for example by adding the number of the batch."
+                )
             )
-            raise self._calls.stop
         if has_changed:
             problem = (
                 f"It passed other inputs to spawn {name!r}, or another job, but got the original child jobs."

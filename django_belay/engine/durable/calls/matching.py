@@ -101,7 +101,6 @@ class Calls:
     """The durable calls of one run.
 
     Attributes:
-        stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
         final_errors: The exceptions that are not retried because their handlers called steps.
@@ -130,7 +129,7 @@ class Calls:
         self._highest: dict[str, int] = {}
         self.numbering_lock = threading.Lock()
         self.root = root
-        self.stop: BaseException | None = None
+        self._stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
         self.final_errors: list[BaseException] = []
@@ -165,9 +164,34 @@ class Calls:
                 break
         return inherited
 
+    @property
+    def stop(self) -> BaseException | None:
+        """The suspension or error that ends the run, even if the job's code catches it.
+
+        The first reason normally stays, because later ones come from code that it is unwinding. A reason that
+        must not be hidden replaces it: an unreadable history, a divergence, a refused timeout, a mismatch other
+        than that of a step's own record, or the parking for which the run has recorded its waits.
+        ``close()`` turns any reason into ``LeaseLost``.
+        """
+        return self._stop
+
+    def request_stop(self, reason: BaseException) -> BaseException:
+        """Stop the run unless it is already stopping, and return the reason that applies."""
+        self._stop = self._stop or reason
+        return self._stop
+
+    def replace_stop(self, reason: BaseException) -> BaseException:
+        """Stop the run for this reason instead of any earlier one, and return it."""
+        self._stop = reason
+        return reason
+
+    def clear_stop(self) -> None:
+        """Let the run continue, because only one branch of a race was blocked."""
+        self._stop = None
+
     def finish(self, error: BaseException | None) -> None:
         """Handle the end of the job's function, which raised ``error`` or returned."""
-        if error is None or not (error is self.stop or self._run.is_interrupted):
+        if error is None or not (error is self._stop or self._run.is_interrupted):
             self.check_stop()
         if error is None:
             self.root.unawaited.check()
@@ -216,7 +240,7 @@ class Calls:
         path_checks.check_transaction(self)  # That of a middleware is still open.
         if is_parking and not (self.cleanup.is_requested or self.has_stopped_threads):
             path_checks.check_park(self)
-        if self.effects and isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
+        if self.effects and isinstance(error, Snooze) and (self.is_polling or error is not self._stop):
             self.effects.record_snooze()
         self.cleanup.mark_suspension()
 
@@ -225,7 +249,7 @@ class Calls:
         try:
             self.steps.divergences.add(problem, cure)
         except ReplayDiverged as error:
-            self.stop = error
+            self.replace_stop(error)
             raise
 
     def _save_divergences(self) -> None:
@@ -238,7 +262,7 @@ class Calls:
         self._deferred, self.caught, self.recorded_errors = {}, [], []
         self.final_errors, self.handler_calls = [], []
         self.effects = self.handled = None
-        self.stop = self.stop and LeaseLost()
+        self._stop = self._stop and LeaseLost()
         self.lost_changes.clear()
 
     @block
@@ -252,7 +276,7 @@ class Calls:
             yield
         except (Park, Snooze, BranchBlocked) as suspension:
             if is_direct:
-                self.stop = self.stop or suspension
+                self.request_stop(suspension)
             if not isinstance(suspension, BranchBlocked | SimulatedCrash):
                 path_checks.check_transaction(self)
             raise
@@ -266,7 +290,7 @@ class Calls:
     def simulate_crash(self, before: str = "") -> None:
         """Let a test end the run after its latest record, or ``before`` a step's function. This does not block."""
         test = self._services.crash_test
-        if test is None or self.stop or self.steps.is_cancel_requested:
+        if test is None or self._stop or self.steps.is_cancel_requested:
             return
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
@@ -274,12 +298,11 @@ class Calls:
         point = f"before {before}" if before else f"after {without_repeats(last)}"
         if last and is_reached and test.should_crash(point):
             self.mark_caught_before_parking()
-            self.stop = SimulatedCrash(self._services.clock.now())
-            raise self.stop
+            raise self.replace_stop(SimulatedCrash(self._services.clock.now()))
 
     def check_suspended(self) -> None:
         """Like ``check_stop()``, but remember that a cleanup job must make the call if the job is cancelled."""
-        if isinstance(self.stop, Park | Snooze | BranchBlocked):
+        if isinstance(self._stop, Park | Snooze | BranchBlocked):
             self.cleanup.note_refusal(self.sequence)
         self.check_stop()
 
@@ -311,8 +334,8 @@ class Calls:
 
     def check_stop(self) -> None:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
-        if self.stop is not None:
-            raise self.stop
+        if self._stop is not None:
+            raise self._stop
         self.steps.divergences.check()
 
     def defer_record(

@@ -294,7 +294,7 @@ class StepCall:
             )
             # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
             resume_at = until if self._is_alone() else self._attempt.services.clock.now()
-            self._calls.stop = self._calls.stop or path_checks.RetryInNewRun(resume_at)
+            self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
             self._calls.check_stop()
         return is_clean and self._policy.is_short(until)
 
@@ -315,7 +315,7 @@ class StepCall:
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
         if self._is_alone():
-            self._calls.stop = self._calls.stop or Snooze(backoff.until)
+            self._calls.request_stop(Snooze(backoff.until))
             self._calls.check_stop()
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
@@ -430,11 +430,12 @@ class StepCall:
     def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
-        self._calls.stop = self._calls.stop or StepMismatch(
-            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
-            f"To repeat the job's work from {origin} instead, fork it from there."
+        raise self._calls.request_stop(
+            StepMismatch(
+                f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
+                f"To repeat the job's work from {origin} instead, fork it from there."
+            )
         )
-        raise self._calls.stop
 
     def _is_recorded(self) -> bool:
         self._steps.forget_if_rolled_back(self._name)
@@ -526,7 +527,7 @@ class StepCall:
             self._note_nested_error(error)
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
             if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
-                self._calls.stop = self._calls.stop or error
+                self._calls.request_stop(error)
             value: dict[str, Any] = {"error": encode_exception(error)}
         else:
             value = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}

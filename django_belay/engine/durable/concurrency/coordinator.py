@@ -263,7 +263,7 @@ class Coordinator:
 
     async def suspend(self, request: Park | Snooze, *step: str) -> NoReturn:
         """Stop the whole job, whatever its other tasks wait for, once its running steps have finished."""
-        self._calls.stop = self._calls.stop or request
+        self._calls.request_stop(request)
         try:
             is_unwinding = self._attempt.has_returned or self._stopped_by is self._calls.stop
             if not self.is_alone() and not is_unwinding:
@@ -281,8 +281,7 @@ class Coordinator:
         """Fail the job instead of suspending it if the caller, its only task, has set an asyncio timeout."""
         root = self._attempt.root
         if any(wait.name for wait in waits) and root.owner in tasks.find_timed(root):
-            self._calls.stop = ConfigurationError(TIMEOUT_REFUSED)
-            raise self._calls.stop from None
+            raise self._calls.replace_stop(ConfigurationError(TIMEOUT_REFUSED)) from None
 
     # Blocking and unblocking.
 
@@ -509,7 +508,7 @@ class Coordinator:
         if call not in self._waiting:  # Its task was cancelled during the poll.
             return True
         if isinstance(error, Park | Snooze):
-            self._calls.stop = self._calls.stop or error
+            self._calls.request_stop(error)
         elif error is not None:
             self._fail(call, error)
         else:
@@ -617,17 +616,18 @@ class Coordinator:
         waits = [wait for call in self._waiting for wait in call.waits]
         if calls.stop is None and self._has_timeout():
             # Its timer would start again in each run, and has no identity that a later run could match.
-            calls.stop = ConfigurationError(TIMEOUT_REFUSED)
-        if calls.stop is None:
+            calls.replace_stop(ConfigurationError(TIMEOUT_REFUSED))
+        stop = calls.stop
+        if stop is None:
             if not await self._prepare_to_park(waits):
                 return
-            calls.stop = self._attempt.park_on(waits)
+            stop = calls.replace_stop(self._attempt.park_on(waits))
         if self.activity.has_running_step():
             # The step needs a thread that a wait holds. Free the threads, and stop once it has finished.
             self._is_stopping = True
             in_threads = [call for call in self.activity.blocked_calls if call.is_thread]
             for call in in_threads:
-                self._fail(call, calls.stop)
+                self._fail(call, stop)
         else:
             self._stop()
 

@@ -406,7 +406,8 @@ class JobContext(DeprecatedMethods):
         if calls.cleanup.is_cleanup_job and not calls.cleanup.is_delivered:
             calls.cleanup.deliver()
         if calls.stop is None:
-            calls.stop, calls.is_polling = snooze, True
+            calls.request_stop(snooze)
+            calls.is_polling = True
             path_checks.check_transaction(calls)
         raise snooze
 

@@ -83,11 +83,12 @@ class Race:
 
     def _replay(self, name: str) -> Winner:
         if name not in self._branches:
-            self._calls.stop = StepMismatch(
-                f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
-                "first in an earlier run. If the code has changed, revert the change or guard it with patched()."
+            raise self._calls.replace_stop(
+                StepMismatch(
+                    f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
+                    "first in an earlier run. If the code has changed, revert the change or guard it with patched()."
+                )
             )
-            raise self._calls.stop
         try:
             return name, self._call_branch(name)
         finally:
@@ -98,7 +99,7 @@ class Race:
         try:
             value = self._run_until_blocked(name)
         except BranchBlocked as blocked:
-            self._calls.stop = None
+            self._calls.clear_stop()
             self._ended.remove(name)
             for wait in blocked.waits:
                 wait.is_contested, self._blocked[wait] = True, name
