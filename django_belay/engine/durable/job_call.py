@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.sequences import get_caller
 from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -31,7 +32,11 @@ def call(attempt: Attempt, function: Callable[[], Any]) -> Any:
 async def call_async(attempt: Attempt, function: Callable[[], Awaitable[Any]]) -> Any:
     _begin(attempt)
     try:
-        value = await function()
+        try:
+            value = await function()
+        finally:
+            if attempt.has_calls:
+                await _withdraw_cancellation(attempt)
     except BaseException as error:
         if not _is_affected(attempt, error) or await _finish_async(attempt, error):
             raise
@@ -40,6 +45,28 @@ async def call_async(attempt: Attempt, function: Callable[[], Awaitable[Any]]) -
         await _finish_async(attempt, None)
         return None
     return value
+
+
+async def _withdraw_cancellation(attempt: Attempt) -> None:
+    """Keep the cancellation that has unwound the job's function from reaching the code that ends the run.
+
+    It is still pending if the function did not await again, or if it left a ``TaskGroup`` that had errors,
+    which cancels its task a second time on Python 3.13 and later.
+    """
+    was_unwound = attempt.calls.stop is not None or attempt.run.cancel_stage
+    if not was_unwound or attempt.run.is_interrupted:
+        return
+    task = attempt.root.owner
+    # The garbage collector closes an abandoned coroutine outside its task.
+    if task is not get_caller() or not isinstance(task, asyncio.Task) or not task.cancelling():
+        return
+    try:
+        await asyncio.sleep(0)  # Before Python 3.13, uncancel() leaves a pending cancellation in place.
+    except asyncio.CancelledError:
+        if attempt.run.is_interrupted:
+            raise
+    while task.cancelling():
+        task.uncancel()
 
 
 def _begin(attempt: Attempt) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -632,3 +633,25 @@ def test_job_enqueued_is_sent_for_child_jobs() -> None:
     assert parent.result(timeout=0) == ["a", "b"]
     children = sorted(child.id for child in client.list_jobs(parent_id=parent.id))
     assert received == [("drain.spawns_children", [parent.id]), ("drain.note", children)]
+
+
+@step
+async def pass_on(text: str) -> str:
+    await asyncio.sleep(0.02)
+    return text
+
+
+@job(kind="drain.task_group", max_attempts=1)
+async def use_task_group() -> None:
+    async def translate(language: str) -> None:
+        await pass_on(await pass_on(language))
+
+    async with asyncio.TaskGroup() as group:
+        for language in ("de", "fr"):
+            group.create_task(translate(language))
+
+
+def test_task_group_survives_interruptions() -> None:
+    handles = [use_task_group.enqueue() for _ in range(5)]
+    drain(interrupt=True)
+    assert {handle.refresh().state for handle in handles} == {"succeeded"}
