@@ -30,7 +30,7 @@ class JobConnections:
     """Manages the connections that Django creates from now on in this process.
 
     Only job threads share a budget. Nothing would return the connection of any other thread, such as one
-    that a job starts, so those behave as usual in Django.
+    that a job starts, so those stay open, and are replaced only once they no longer work.
     """
 
     def __init__(self, *, processes: int, logs_budget: bool) -> None:
@@ -87,9 +87,12 @@ class JobConnections:
         with self._pools[DEFAULT_DB_ALIAS].budget.reserve(CONNECTIONS_PER_PROCESS, run, timeout_s) as granted:
             yield granted
 
+    def _is_job_thread(self) -> bool:
+        return hasattr(self._thread, "runs_jobs")
+
     def _bind(self, connection: Any) -> Any:
         if connection.vendor != "postgresql":
-            connection._belay_binding = Binding(connection)
+            connection._belay_binding = Binding(connection, self._is_job_thread)
             return connection
         # A project without PostgreSQL may have no libpq.
         from django_belay.db.job_connections.pool import Pool
@@ -101,7 +104,7 @@ class JobConnections:
             alias, Pool(self._budget(alias), expects_writes=holds_jobs)
         )
         connection._belay_binding = PostgresBinding(
-            connection, pool, lambda: hasattr(self._thread, "runs_jobs"), holds_jobs=holds_jobs
+            connection, pool, self._is_job_thread, holds_jobs=holds_jobs
         )
         return connection
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -35,8 +36,9 @@ _ABORTED = (
 class Binding:
     """Wraps methods of one ``DatabaseWrapper`` instance. Its class is unchanged, for signal senders."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, is_job_thread: Callable[[], bool]) -> None:
         self.connection = connection
+        self._is_job_thread = is_job_thread
         self.run: Run | None = None
         self.cursors = 0
         # Keeps the job's thread from reusing or closing the connection while another thread cancels or revokes it.
@@ -48,6 +50,7 @@ class Binding:
     def _bind_and_connect(self) -> None:
         self.cursors += 1
         run = active_run()
+        previous = self.run
         if run is not None:
             if run.is_abandoned:
                 run.check()
@@ -61,7 +64,25 @@ class Binding:
                 with run.uninterrupted():
                     self.recover()
                 self._guard_query()
+        if (self.run is not previous or self.connection.errors_occurred) and not self._is_job_thread():
+            self._close_if_lost(previous)
         self._ensure_connection()
+
+    def _close_if_lost(self, previous: Run | None) -> None:
+        """Close a connection that no longer works and that no job releases, unless it is in a transaction.
+
+        Under ``asyncio.run()``, for example, the queries of all jobs run in one thread of asgiref. A working
+        connection stays open, because another job may be reading from one of its cursors.
+        """
+        connection = self.connection
+        is_idle = connection.autocommit and not connection.in_atomic_block
+        if connection.connection is not None and is_idle and self._is_lost(previous):
+            connection.close()
+
+    def _is_lost(self, previous: Run | None) -> bool:
+        """Return whether the connection, which ``previous`` used last, must be replaced."""
+        has_failed, self.connection.errors_occurred = self.connection.errors_occurred, False
+        return has_failed and not self.connection.is_usable()
 
     def recover(self) -> None:
         """Undo what an interrupt left half done, so that the job's later queries work and are committed."""

@@ -40,9 +40,8 @@ class PostgresBinding(Binding):
     def __init__(
         self, connection: Any, pool: Pool, is_job_thread: Callable[[], bool], *, holds_jobs: bool
     ) -> None:
-        super().__init__(connection)
+        super().__init__(connection, is_job_thread)
         self._pool = pool
-        self._is_job_thread = is_job_thread
         self._transactions = JobTransactions(connection, lambda: holds_jobs and pool.is_direct is False)
         self._session: Session | None = None
         self._is_counted = False
@@ -61,6 +60,14 @@ class PostgresBinding(Binding):
         super()._bind_and_connect()
         # Django also gets here at the end of an atomic() block, before it runs the on_commit() callbacks.
         self._transactions.update(expects_query=self.connection.in_atomic_block)
+
+    def _is_lost(self, previous: Run | None) -> bool:
+        raw = self.connection.connection
+        if self.run is previous or raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            return bool(raw.closed)
+        if not read_result(raw):  # This needs no round trip.
+            return True
+        return previous is not None and previous.has_ended and self._pool.is_stale(raw)
 
     def is_scarce(self) -> bool:
         return self._is_counted and self._pool.budget.is_full()
