@@ -122,6 +122,8 @@ class JobDefinition:
     """A registered job function with its options and input codec.
 
     Attributes:
+        uses_worker_loop: Whether a worker calls the synchronous function from its event loop, in a thread, so
+            that ``async_to_sync()`` returns to that loop. The job's step history is the same either way.
         item_type: The dataclass of a chunk job's items, or ``None`` if the codec builds them.
         extension: The extension that runs the job, if it is another framework's task.
     """
@@ -133,6 +135,7 @@ class JobDefinition:
     aliases: tuple[str, ...] = ()
     takes_context: bool = True
     is_async: bool = False
+    uses_worker_loop: bool = False
     item_type: Callable[..., Any] | None = None
     extension: Extension | None = None
 

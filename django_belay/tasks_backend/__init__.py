@@ -55,6 +55,7 @@ CODE_OPTIONS = ("backoff", "retry_on", "give_up_on", "timeout", "expires", "on_f
 #: Options for which ``TASKS[alias]["OPTIONS"]`` can set a default.
 BACKEND_OPTIONS = ("max_attempts", "backoff", "timeout", "expires", "encrypted")
 
+_ALL_OPTIONS = (*BACKEND_OPTIONS, "worker_loop")
 _DJANGO_OPTIONS = ("priority", "queue_name", "run_after", "backend")
 _ID = re.compile(r"[1-9][0-9]{0,18}")
 
@@ -115,6 +116,7 @@ class BelayBackend(BaseTaskBackend):
 
     The job's kind is the task's dotted path, and its input is ``{"args": [...], "kwargs": {...}}``.
     ``OPTIONS`` can set the default ``max_attempts``, ``backoff``, ``timeout``, ``expires`` and ``encrypted``.
+    With ``"worker_loop": True``, async tasks run in the worker's event loop instead of a new one each.
     """
 
     task_class = BelayTask
@@ -127,7 +129,7 @@ class BelayBackend(BaseTaskBackend):
         """Validate a task and register its function as a job. Raise ``InvalidTask`` if it is invalid."""
         try:
             super().validate_task(task)
-            register(task, self._options(task), _get_backend_class)
+            register(task, self._options(task), _get_backend_class, worker_loop=self._uses_worker_loop())
         except (ConfigurationError, InvalidTask) as error:
             raise task_exception(InvalidTask, str(error)) from error
 
@@ -213,16 +215,26 @@ class BelayBackend(BaseTaskBackend):
         )
 
     def _defaults(self) -> JobOptions:
+        options = {name: value for name, value in self.options.items() if name != "worker_loop"}
         return merge_options(
-            JobOptions(), self.options, where=f'TASKS["{self.alias}"]["OPTIONS"]', allowed=BACKEND_OPTIONS
+            JobOptions(), options, where=f'TASKS["{self.alias}"]["OPTIONS"]', allowed=_ALL_OPTIONS
         )
+
+    def _uses_worker_loop(self) -> bool:
+        value = self.options.get("worker_loop", False)
+        if not isinstance(value, bool):
+            raise ConfigurationError(
+                f'TASKS["{self.alias}"]["OPTIONS"]: worker_loop must be True or False, got {value!r}.'
+            )
+        return value
 
     def _check_options(self) -> Iterator[checks.CheckMessage]:
         try:
             self._defaults()
+            self._uses_worker_loop()
         except ConfigurationError as error:
             yield checks.Error(
-                str(error), hint=f"Valid options are {', '.join(BACKEND_OPTIONS)}.", id="belay.E019"
+                str(error), hint=f"Valid options are {', '.join(_ALL_OPTIONS)}.", id="belay.E019"
             )
 
     def _check_queues(self) -> Iterator[checks.CheckMessage]:

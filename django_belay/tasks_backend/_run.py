@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+
+from asgiref.sync import async_to_sync, iscoroutinefunction
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
@@ -17,6 +19,7 @@ from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
@@ -32,7 +35,7 @@ from django_belay.tasks_backend._result import build_task_result, to_task_status
 GetSender = Callable[[str], type]
 
 _tasks: dict[str, AnyTask] = {}
-_thread = threading.local()
+_current_result: ContextVar[AnyResult | None] = ContextVar("belay_task_result", default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +49,7 @@ class UnstorableResult(EnvelopeError, TypeError):
     """A task's return value is not JSON-serializable. The task is not retried."""
 
 
-def register(task: AnyTask, options: JobOptions, get_sender: GetSender) -> None:
+def register(task: AnyTask, options: JobOptions, get_sender: GetSender, *, worker_loop: bool) -> None:
     """Register a task's function under its dotted path, unless the function is already registered."""
     path = task.module_path
     existing = _tasks.get(path)
@@ -54,7 +57,11 @@ def register(task: AnyTask, options: JobOptions, get_sender: GetSender) -> None:
         function = _make_job_function(task, get_sender)
         registry.register(
             JobDefinition(
-                kind=path, function=function, codec=TaskCodec.for_function(function), options=options
+                kind=path,
+                function=function,
+                codec=TaskCodec.for_function(function),
+                options=options,
+                uses_worker_loop=worker_loop and iscoroutinefunction(task.func),
             )
         )
         _tasks[path] = task
@@ -81,20 +88,25 @@ def _make_job_function(task: AnyTask, get_sender: GetSender) -> Callable[..., An
 def _run(
     task: AnyTask, get_sender: GetSender, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    with get_attempt(ctx).run.engine():
+    attempt = get_attempt(ctx)
+    with attempt.run.engine():
         steps = _record_attempt(ctx)
-    result = _thread.result = build_task_result(ctx.job, task, steps=steps)
+    result = build_task_result(ctx.job, task, steps=steps)
+    _current_result.set(result)
     for signal in task_signals("task_started"):
         signal.send_robust(sender=get_sender(result.backend), task_result=result)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
     try:
-        value = task.call(*leading, *args, **kwargs)  # This also runs async tasks to completion.
+        if attempt.run.definition.uses_worker_loop:
+            value = async_to_sync(_await_task)(attempt, partial(task.acall, *leading, *args, **kwargs))
+        else:
+            value = task.call(*leading, *args, **kwargs)  # An async task gets a new event loop.
     except TypeError:
         # Checked only now, because a decorator may consume arguments that the signature lacks.
         try:
             read_signature(task.func).bind_partial(*leading, *args, **kwargs)
         except TypeError as error:
-            snooze_for_newer_code(get_attempt(ctx).services, ctx.job, error)
+            snooze_for_newer_code(attempt.services, ctx.job, error)
         raise
     try:
         return to_json(value)
@@ -102,6 +114,16 @@ def _run(
         raise UnstorableResult(
             f"The task's return value is not JSON-serializable: {error}. Return JSON values only."
         ) from error
+
+
+async def _await_task(attempt: Attempt, function: Callable[[], Awaitable[Any]]) -> Any:
+    """Await a task in a loop that outlives it. The background tasks of a shared client keep running."""
+    attempt.run.check()  # An earlier interrupt had no coroutine to cancel.
+    try:
+        return await function()
+    finally:
+        if attempt.has_calls:
+            await attempt.coordinator.cancel_other_tasks()
 
 
 def _record_attempt(ctx: JobContext) -> list[Step]:
@@ -120,8 +142,8 @@ def _record_attempt(ctx: JobContext) -> list[Step]:
 
 def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes | None) -> None:
     """Send ``task_finished`` if the stored state is terminal."""
-    result: AnyResult | None = getattr(_thread, "result", None)
-    _thread.result = None
+    result = _current_result.get()
+    _current_result.set(None)
     if not is_terminal(state):
         return
     if state == "succeeded" and result is not None and result.id == str(job.id):

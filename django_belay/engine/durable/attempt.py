@@ -76,7 +76,7 @@ class Attempt:
         self.run = run
         self.caller = caller
         self.variables: Context | None = None
-        self.root = CallSequence()
+        self.root = CallSequence(numbers_tasks=not run.definition.uses_worker_loop)
         self.started: float | None = None
         self.has_returned = False
         self.contexts: dict[type, Any] = {}

@@ -22,6 +22,7 @@ from django_belay.engine.debits import confirm_start, is_late
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup import compensations
+from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.concurrency.pools import track_pools
 from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
@@ -207,7 +208,7 @@ class Runner:
                 write()
 
     async def call_async(self, attempt: Attempt) -> Any:
-        """Call an async job inside its middleware."""
+        """Call a job inside its middleware, from an event loop."""
         run = attempt.run
 
         def call(_context: JobContext) -> Any:
@@ -223,6 +224,8 @@ class Runner:
             return await start()
 
         try:
+            if run.definition.uses_worker_loop:
+                return await call_sync(partial(self._call, get_context(attempt)))
             return await call_async_job(call, self._services.options.middleware, get_context(attempt))
         finally:
             if attempt.debits and attempt.debits.has_refund:
@@ -362,7 +365,7 @@ def _truncate(timestamp: datetime, resolution: timedelta) -> datetime:
 def _run_type(definition: JobDefinition) -> type[Run]:
     if definition.options.is_isolated:
         return IsolatedRun
-    return AsyncRun if definition.is_async else Run
+    return AsyncRun if definition.is_async or definition.uses_worker_loop else Run
 
 
 def _has_expired(job: Job, expires_s: float | None, now: datetime) -> bool:

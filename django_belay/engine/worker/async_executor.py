@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from django_belay._compat.cpython import allow_another_thread
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.concurrency.blocking import BlockingCalls
+from django_belay.engine.durable.concurrency.blocking import BlockingCalls, call_sync
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
@@ -136,7 +136,9 @@ class AsyncExecutor:
         self._on_finished(run, acks)
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
-        attempt = Attempt(run, self._services, caller=self._blocking.call)
+        # The names of a synchronous job's calls depend on the thread that makes them.
+        caller = self._blocking.call if run.definition.is_async else call_sync
+        attempt = Attempt(run, self._services, caller=caller)
         if not run.is_first or self._services.hooks.wants_start():
             park_acks = await self._blocking.call(lambda: self._runner.start_or_park(attempt))
             if park_acks:

@@ -66,6 +66,8 @@ class CallSequence:
         tasks: The paths of the tasks that the sequence has created.
         handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
         is_legacy: Whether the run's history was started under version 1 of the rules.
+        numbers_tasks: Whether a loop that tracks tasks numbers those of the run. If not, each is named after its
+            first call, as in a loop that the job has started.
         live_sequences: The sequences of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
         unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.
@@ -83,6 +85,7 @@ class CallSequence:
     bypassed: tuple[int, ...] = ()
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
+    numbers_tasks: bool = True
     handles_cancel: bool = field(init=False)
     is_legacy: bool = field(init=False)
     live_sequences: set[ref[CallSequence]] = field(init=False, repr=False)
@@ -93,6 +96,7 @@ class CallSequence:
         self.unawaited = self.outer.unawaited if self.outer and self.outer.step is self.step else Unawaited()
         self.handles_cancel = self.is_task and is_handling(Cancel)
         self.is_legacy = self.outer is not None and self.outer.is_legacy
+        self.numbers_tasks = (self.outer or self).numbers_tasks
         self.live_tasks = set() if self.outer is None else self.outer.live_tasks
         self.live_sequences = set() if self.outer is None else self.outer.live_sequences
         self.live_sequences.add(ref(self, self.live_sequences.discard))

@@ -179,6 +179,7 @@ def get_definition(original: JobDefinition) -> JobDefinition:
         codec=InputCodec.for_function(_compensate),
         options=options,
         takes_context=False,
+        uses_worker_loop=original.uses_worker_loop,
     )
 
 

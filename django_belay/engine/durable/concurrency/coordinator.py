@@ -686,6 +686,14 @@ class Coordinator:
         while self.activity.has_unfinished_step(prefixes) and not self.activity.is_overdue():
             await asyncio.sleep(TICK_S)
 
+    async def cancel_other_tasks(self) -> None:
+        """Cancel the tasks that take part in the step history, and let them unwind as ``asyncio.run()`` does."""
+        known = {*tasks.list_tasks(self._attempt.root, self._loop), *self.activity.steps.values()}
+        others = [task for task in known - {asyncio.current_task()} if task is not None]
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
     async def end(self) -> None:
         """Cancel the remaining waits and steps, and wait for the steps and the storage calls to stop."""
         self._has_ended = True

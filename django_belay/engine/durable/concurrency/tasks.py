@@ -40,7 +40,7 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
 
     def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         inherited = current_sequence.get()
-        if inherited is None:
+        if inherited is None or not inherited.numbers_tasks:
             return lazy(loop, coroutine, **options)
         create, named = (original, coroutine) if inherited.is_legacy else (lazy, event_loop.unwrap(coroutine))
         sequence = find_sequence(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
@@ -59,6 +59,10 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
     loop.set_task_factory(factory)
 
 
+def _is_tracked(sequence: CallSequence, loop: asyncio.AbstractEventLoop) -> bool:
+    return sequence.numbers_tasks and loop in _tracked_loops
+
+
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     return asyncio.Task(coroutine, loop=loop, **options)
 
@@ -75,7 +79,7 @@ def is_caller(sequence: CallSequence) -> bool:
     """Return whether the caller runs the sequence, or is a thread that the sequence's task has called."""
     caller, owner = get_caller(), sequence.owner
     if isinstance(owner, asyncio.Task) and not isinstance(caller, asyncio.Task):
-        return owner.get_loop() in _tracked_loops
+        return _is_tracked(sequence, owner.get_loop())
     return owner is caller
 
 
@@ -99,7 +103,7 @@ def list_tasks(root: CallSequence, loop: asyncio.AbstractEventLoop) -> list[asyn
 def find_all(root: CallSequence) -> set[asyncio.Task[Any]]:
     """Like ``list_tasks()``, but also search a loop that the job has started, which has no task factory."""
     loop = asyncio.get_running_loop()
-    others = set() if loop in _tracked_loops else asyncio.all_tasks() - {asyncio.current_task()}
+    others = set() if _is_tracked(root, loop) else asyncio.all_tasks() - {asyncio.current_task()}
     return {*list_tasks(root, loop), *(task for task in others if _is_in(root, event_loop.get_context(task)))}
 
 
