@@ -244,12 +244,9 @@ class _Drain:
 
     def _active_queues(self) -> list[QueueInfo]:
         """Return the queues to claim from, excluding paused queues."""
-        if self._queue is not None:
-            names = {self._queue}
-        else:
-            names = {stats.queue for stats in self._storage.queue_stats(now=self._clock.now())}
+        names = self._storage.list_used_queues() if self._queue is None else [self._queue]
         configured = {info.name: info for info in queues.list()}
-        candidates = [configured.get(name) or QueueInfo(name=name) for name in sorted(names)]
+        candidates = [configured.get(name) or QueueInfo(name=name) for name in names]
         return [info for info in candidates if not _is_paused_here(info)]
 
     def _claim(self, queue: QueueInfo, now: datetime) -> Job | None:

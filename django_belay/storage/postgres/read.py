@@ -79,6 +79,9 @@ class ReadMixin(PinMixin):
         [(exists,)] = self.session.run("has_open_member", {"workflow_id": workflow_id})
         return bool(exists)
 
+    def list_used_queues(self) -> list[str]:
+        return sorted(queue for (queue,) in self.session.run("list_used_queues"))
+
     def queue_stats(self, *, now: datetime, waiting_total: int = COUNT_TOTAL) -> list[QueueStats]:
         """Count jobs. ``waiting_total`` is the limit that all queues share for each state that is not due."""
         params = {"now": now, "cap": COUNT_CAP, "total": COUNT_TOTAL, "waiting_total": waiting_total}

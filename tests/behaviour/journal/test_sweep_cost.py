@@ -161,3 +161,9 @@ def test_older_owner_lists_no_kinds(remote_store, clock, monkeypatch):
     assert remote_store.list_queue_kinds() == [("default", "k")]
     monkeypatch.delitem(dispatcher.OPERATIONS, "list_queue_kinds")
     assert remote_store.list_queue_kinds() is None
+
+
+def test_older_owner_lists_used_queues(remote_store, clock, monkeypatch):
+    add(remote_store, clock)
+    monkeypatch.delitem(dispatcher.OPERATIONS, "list_used_queues")
+    assert remote_store.list_used_queues() == ["default"]

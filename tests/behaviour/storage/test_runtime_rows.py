@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Awaiting
+from django_belay.contract.outcome import Awaiting, Failed, Succeeded
 from django_belay.exceptions import JobNotFound, StorageError
 from django_belay.storage.base import (
     Ack,
@@ -30,7 +30,7 @@ from django_belay.storage.postgres import read
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import claim_unlimited
+from tests.behaviour.operations import ack_job, add, add_running, claim_unlimited, make_awaiting
 
 CRON = CronRow(
     name="nightly", expression="0 3 * * *", kind="shop.report", input={"a": 1}, opts={"queue": "q"}
@@ -327,6 +327,18 @@ def test_wait_past_its_deadline_counts_as_due(store: Storage, clock: SimClock) -
     assert store.queue_stats(now=now) == [expected]
     store.insert_jobs([NewJob(kind="k", queue="q")], now=now)
     assert store.queue_stats(now=now) == [replace(expected, ready=3)]
+
+
+def test_used_queues_are_those_with_stats(store: Storage, clock: SimClock) -> None:
+    for queue in ("succeeded", "failed", "awaiting", "running"):
+        [job] = add_running(store, clock, queue=queue)
+        outcomes = {"succeeded": Succeeded(), "failed": Failed(error={}), "awaiting": make_awaiting(job)}
+        if queue in outcomes:
+            ack_job(store, clock, job, outcomes[queue])
+    add(store, clock, queue="held", state="held")
+    assert store.list_used_queues() == ["awaiting", "failed", "held", "running"]
+    store.insert_jobs([NewJob(kind="k", queue=f"q{n // 2:04}") for n in range(2_100)], now=clock.now())
+    assert store.list_used_queues() == [stats.queue for stats in store.queue_stats(now=clock.now())]
 
 
 def test_queue_kinds_are_distinct(store: Storage, clock: SimClock) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cache
 
 from django_belay.contract.actions import Action
@@ -83,6 +83,12 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().find_held_keys(keys)
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
+
+    def list_used_queues(self) -> list[str]:
+        try:
+            return super().list_used_queues()
+        except UnknownOperation:
+            return [stats.queue for stats in self.queue_stats(now=datetime.now(UTC))]
 
     def list_queue_kinds(self) -> list[tuple[str, str]] | None:
         try:

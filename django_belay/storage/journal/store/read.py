@@ -191,6 +191,11 @@ class ReadOperations(Operations):
         ]
 
     @locked
+    def list_used_queues(self, txn: Transaction) -> list[str]:
+        with_failures = {queue for queue, failed in txn.indexes.failed.items() if failed}
+        return sorted({queue for queue, _, _ in +txn.indexes.counts} | with_failures)
+
+    @locked
     def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]] | None:
         return sorted({(queue, kind) for queue, kind, _ in +txn.indexes.counts})
 
