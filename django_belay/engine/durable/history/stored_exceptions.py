@@ -1,13 +1,12 @@
 """Store a step's exception as JSON, and rebuild it for later runs of the job.
 
-Decoding only uses classes that are already loaded, and never calls their ``__init__()``. If the original class
+Decoding only uses classes that are already loaded, and calls no ``__init__()`` but Django's. If the original class
 cannot reproduce the exception, the result is an instance of a substitute: a subclass with the same name.
 """
 
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -22,6 +21,7 @@ from uuid import UUID
 
 from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STEP_CLASS_PATHS
+from django_belay.engine.durable.history import validation_errors
 
 _MAX_BYTES = 400_000
 _MAX_VALUES = 200_000
@@ -87,11 +87,16 @@ def encode_exception(error: Exception) -> dict[str, JSON]:
 
 def decode_exception(data: dict[str, JSON]) -> Exception:
     """Rebuild an exception. If its class is not loaded, derive it from the base classes that are."""
+    data = validation_errors.complete_record(data)
     # A class that is defined in a function can exist many times, and the caller may catch any of them.
     classes = _find_classes(Exception, data["classes"])
-    if classes and _path(classes[0]) == data["classes"][0] and None not in data["attributes"].values():
+    lacks_inner_errors = validation_errors.lacks_only_inner_errors(data)
+    has_enough = lacks_inner_errors or None not in data["attributes"].values()
+    if classes and _path(classes[0]) == data["classes"][0] and has_enough:
         with suppress(Exception):
             error = _build(classes[0], data)
+            if lacks_inner_errors:
+                validation_errors.rebuild_inner_errors(error)
             if _message(error) == data["message"] and all(isinstance(error, cls) for cls in classes):
                 return error
     for bases in (classes, *([cls] for cls in classes)):
@@ -111,13 +116,16 @@ class _Encoder:
         cls = type(error)
         original = vars(cls).get("_belay_stored", {})
         state: dict[str, object] = dict.fromkeys(original.get("attributes", ()), _NotStored())
+        classes = original.get("classes") or [
+            _path(base) for base in cls.__mro__ if issubclass(base, Exception)
+        ]
         with suppress(Exception):
             state |= _read_state(error)
+            state = validation_errors.extend_state(error, classes, state)
         data: dict[str, JSON] = {
             "type": cls.__name__,
             "message": _message(error),
-            "classes": original.get("classes")
-            or [_path(base) for base in cls.__mro__ if issubclass(base, Exception)],
+            "classes": classes,
             "attributes": dict.fromkeys(
                 [name for name in state if isinstance(name, str) and name.isidentifier()][:200]
             ),
@@ -127,12 +135,20 @@ class _Encoder:
             data["responses"] = responses
         self.size += len(json.dumps(data))
         for name in data["attributes"]:
-            size = self.size
-            try:
-                data["attributes"][name] = self.value(state[name], error, (*parents, error))
-            except Exception:
-                self.size = size
+            encoded = self._attribute(state[name], error, parents)
+            if encoded is None:
+                smaller = validation_errors.omit_input(classes, name, state[name])
+                encoded = self._attribute(smaller, error, parents) if smaller else None
+            data["attributes"][name] = encoded
         return data
+
+    def _attribute(self, value: Any, owner: Exception, parents: tuple[object, ...]) -> JSON:
+        size = self.size
+        try:
+            return self.value(value, owner, (*parents, owner))
+        except Exception:
+            self.size = size
+            return None
 
     def value(self, value: Any, owner: Exception, parents: tuple[object, ...]) -> JSON:
         self.count += 1
@@ -148,6 +164,11 @@ class _Encoder:
             return ["constant", value]
         if value is owner:
             return ["self", None]
+        if cls is list and len(value) == 1 and value[0] is owner:
+            return [
+                "list",
+                [["self", None]],
+            ]  # Not a cycle, although an outer ValidationError has the same list.
         if len(parents) > _MAX_DEPTH or any(value is parent for parent in parents):
             return None
         if issubclass(cls, Exception):
@@ -191,8 +212,6 @@ def _read_state(error: Any) -> dict[str, object]:
                     value = member.__get__(error)
                     if value is not None or cls.__module__ != "builtins":
                         state[name] = value
-    if hasattr(type(error), "from_exception_data"):  # pydantic's ValidationError
-        state |= {"title": error.title, "_line_errors": error.errors()}
     state |= {"args": error.args, **vars(error)}
     if isinstance(error.__cause__, Exception):
         state["__cause__"] = error.__cause__
@@ -225,12 +244,7 @@ def _build(cls: Any, data: dict[str, JSON]) -> Exception:
     if issubclass(cls, ExceptionGroup):
         error = ExceptionGroup.__new__(cls, pop("message", ""), pop("exceptions", [Exception(_NotStored())]))
     elif hasattr(cls, "from_exception_data"):
-        lines = pop("_line_errors", [])
-        for line in lines:
-            if "url" not in line:  # Only pydantic's built-in error types have a URL.
-                custom = sys.modules["pydantic_core"].PydanticCustomError
-                line["type"] = custom(line["type"], line["msg"], line.get("ctx"))
-        error = cls.from_exception_data(pop("title", ""), lines)
+        error = validation_errors.build_pydantic_error(cls, pop("title", ""), pop("_line_errors", []))
     else:
         base = cls
         while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
@@ -239,6 +253,8 @@ def _build(cls: Any, data: dict[str, JSON]) -> Exception:
     for name, value in stored.items():
         with suppress(Exception):
             BaseException.__setattr__(error, name, _decode(value, error))
+    with suppress(Exception):
+        validation_errors.restore_messages(error)
     return error
 
 
