@@ -16,7 +16,10 @@ from django_belay.contract import encryption, names, outcome, uniqueness
 
 
 class Lifetime(Enum):
-    """What keeps a record from being pruned. A signal is also kept for ``SIGNAL_TTL`` after it is written."""
+    """What keeps a record from being pruned.
+
+    A signal is also kept for ``SIGNAL_TTL`` after it is written, unless its lifetime is ``JOB``.
+    """
 
     JOB = "Its job exists"
     UNFINISHED = "Its job is unfinished"
@@ -204,3 +207,5 @@ SIGNAL_POKE = _declare(
 
 HIDDEN_STEPS: Final = select(Place.STEP, Trait.HIDDEN)
 HIDDEN_SIGNALS: Final = select(Place.SIGNAL, Trait.HIDDEN)
+#: The signals that belong to the job whose scope they are in. They are pruned with it, as its steps and events are.
+JOB_SIGNALS: Final = select(Place.SIGNAL, Lifetime.JOB)

@@ -23,7 +23,8 @@ class MaintenanceStorage(Protocol):
     ) -> int:
         """Delete one batch of finished jobs past their retention period and return the number deleted.
 
-        Their steps and events are deleted too. Keep the jobs for which ``records.retention.is_needed()`` is true.
+        Their steps, events and ``JOB_SIGNALS`` are deleted too. Keep the jobs for which
+        ``records.retention.is_needed()`` is true.
 
         Args:
             retention: The periods of a ``RetentionPolicy``. The journal's wire format has them as a mapping.

@@ -12,7 +12,7 @@ from django_belay.contract.state import INCOMPLETE, State
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.records import slices
-from django_belay.records.reserved import Lifetime, Place, select
+from django_belay.records.reserved import JOB_SIGNALS, Lifetime, Place, select
 from django_belay.records.retention import RetentionPolicy, is_needed
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.utils.log import get_logger
@@ -84,7 +84,7 @@ class RetentionMixin(StoreMixin):
 
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
         kept = {
-            "kept_with_job": list(select(Place.SIGNAL, Lifetime.JOB)),
+            "kept_with_job": list(JOB_SIGNALS),
             "kept_while_unfinished": list(select(Place.SCOPE, Lifetime.UNFINISHED)),
             "kept_for_recipient": list(select(Place.SCOPE, Lifetime.RECIPIENT)),
         }
@@ -158,5 +158,7 @@ def _delete_batch(transaction: Transaction, ids: Sequence[int], state: State, be
     """Lock and delete the jobs that are still prunable, and return the number deleted."""
     locked = transaction.run("lock_prunable", {"ids": ids, "state": state, "before": before})
     if locked:
-        transaction.run("delete_jobs", {"ids": [job_id for (job_id,) in locked]})
+        transaction.run(
+            "delete_jobs", {"ids": [job_id for (job_id,) in locked], "signals": list(JOB_SIGNALS)}
+        )
     return len(locked)

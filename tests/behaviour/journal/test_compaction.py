@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.core.management import call_command
 
+from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
@@ -18,6 +20,7 @@ from django_belay.storage.journal.files.compaction import CompactionReport, comp
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
+from django_belay.storage.journal.store.transfer import JournalRows
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim
 
@@ -49,6 +52,8 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
     for job in (extended, recent):
         store.put_step(job.id, NewStep(name="s", value=b"1", tokens=3), now=clock.now())
         store.append_event(job.id, {"n": 1}, now=clock.now())
+    for job in (core, extended, recent):
+        store.put_state(Lease.from_job(job), 1, now=clock.now())
     ack_job(store, clock, core)
     ack_job(store, clock, extended)
     clock.advance(HOUR)
@@ -70,6 +75,7 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
         assert {table: len(rows) for table, rows in owner.memory.state.tables.items() if rows} == {
             "steps": 1,
             "events": 1,
+            "signals": 1,
         }
         assert owner.memory.finished.list_pruned() == []
     owner.close()
@@ -241,3 +247,37 @@ def test_compaction_pauses_among_expired_jobs(journal_store: JournalStore, clock
     counts: list[int] = []
     run_compaction(store, clock, counts.append)
     assert {16, 32} <= set(counts)
+
+
+def test_published_value_of_a_pruned_job_is_not_exported(
+    journal_store: JournalStore, clock: SimClock
+) -> None:
+    [job] = add_running(journal_store, clock)
+    journal_store.put_state(Lease.from_job(job), 1, now=clock.now())
+    ack_job(journal_store, clock, job)
+    journal_store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+    assert list(JournalRows(journal_store).dump("signals")) == []
+
+
+def test_imported_value_without_a_job_is_counted(journal_store: JournalStore, clock: SimClock) -> None:
+    """Earlier releases left such values behind, and an import fails unless the counts match."""
+    journal_store.write_signal("job:7", "$state", 1, now=clock.now())
+    assert JournalRows(journal_store).count()["signals"] == 1
+
+
+def test_published_value_may_expire_during_the_compaction_that_removes_it(
+    journal_store: JournalStore, clock: SimClock, own_journal: Callable[[], JournalStore]
+) -> None:
+    store = journal_store
+    for job in add_running(store, clock, 20):
+        store.put_state(Lease.from_job(job), 1, now=clock.now())
+        ack_job(store, clock, job)
+    store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+    counts: list[int] = []
+    run_compaction(
+        store, clock, lambda _: counts.append(store.prune_signals(older_than=clock.now(), limit=1))
+    )
+    assert any(counts)
+    store.close()
+    with closing(own_journal()) as owner:
+        assert not owner.memory.state.signals

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import pytest
 
-from django_belay.contract.job import NewJob
+from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.compensations import DECLARED
@@ -131,6 +131,23 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
     assert index_rows(path)["steps"] == []
     assert index_rows(path)["events"] == []
     assert index_rows(path) == store_rows(journal_store)
+
+
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+def test_published_value_is_removed_with_its_job(
+    journal_store: JournalStore, clock: SimClock, path: Path, is_rebuilt: bool
+) -> None:
+    jobs = add_running(journal_store, clock, 2)
+    for job in jobs:
+        journal_store.put_state(Lease.from_job(job), 1, now=clock.now())
+    ack_job(journal_store, clock, jobs[0])
+    if is_rebuilt:
+        journal_store.prune_jobs({"succeeded": DAY}, now=clock.now() + DAY)
+    with indexed(journal_store, path):
+        wait_until_indexed(journal_store, path)
+        journal_store.prune_jobs({"succeeded": DAY}, now=clock.now() + DAY)
+    with closing(sqlite3.connect(path)) as index:
+        assert index.execute("SELECT scope FROM belay_signals").fetchall() == [(f"job:{jobs[1].id}",)]
 
 
 def test_jobs_pruned_before_indexing_starts_are_removed(

@@ -190,6 +190,17 @@ def test_queue_stats_do_not_scan_jobs_that_are_not_due(connection: psycopg.Conne
     assert plan[0]["Shared Hit Blocks"] + plan[0]["Shared Read Blocks"] < 130
 
 
+def test_delete_jobs_does_not_scan_signals(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "INSERT INTO belay_signals SELECT 'job:' || n, '$state', '1', %s FROM generate_series(1, 20000) AS n",
+        [NOW],
+    )
+    connection.execute("ANALYZE belay_signals")
+    params = {"ids": list(range(1, 501)), "signals": ["$state", "$diverged", "$enqueued"]}
+    scans = [node for node in explain(connection, "delete_jobs", params) if node["Node Type"] == "Seq Scan"]
+    assert "belay_signals" not in [node["Relation Name"] for node in scans]
+
+
 def test_prune_signals_reads_one_page_of_those_that_are_kept(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "WITH job AS (INSERT INTO belay_jobs (kind, queue, state, inserted_at)"

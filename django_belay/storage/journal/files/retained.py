@@ -19,6 +19,7 @@ from django_belay.storage.journal.format.snapshot import TERMINAL, CoreJob
 from django_belay.storage.journal.state.histories import get_prefix
 from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState, UndoLog
+from django_belay.storage.journal.state.tables import find_signal_job
 
 _TABLE_BODY_BYTES: Final = 1 << 20
 
@@ -75,6 +76,7 @@ class Selection:
         for prefix in state.expired_prefixes:
             state.steps.drop(prefix)
             state.events.drop(prefix)
+            state.signals.drop_job(int(prefix.removesuffix("/")))
             del state.expired_prefixes[prefix]
             yield
 
@@ -156,6 +158,9 @@ class Selection:
         """Return whether a table row belongs to a job that is being removed."""
         if table == "ids":
             return self.pruner is not None and bytes.fromhex(key) in self.state.expired
+        if table == "signals":
+            job_id = find_signal_job(key)
+            return job_id is not None and f"{job_id}/" in self.state.expired_prefixes
         return table in ("steps", "events") and get_prefix(key) in self.state.expired_prefixes
 
 

@@ -52,7 +52,9 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
 
 
 def find_table_row(store: JournalStore, table: str, key: str) -> TableRow | None:
-    """Return a row if it belongs in the index. The steps and events of pruned jobs do not."""
+    """Return a row if it belongs in the index. The steps, events and own signals of pruned jobs do not."""
+    if table == "signals" and store.memory.is_pruned_signal(key):
+        return None
     row = store.memory.table(table).get(key)
     is_pruned = row is not None and table in ("steps", "events") and not store.memory.has(row["job_id"])
     return None if is_pruned else row

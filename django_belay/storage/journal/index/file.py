@@ -9,6 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from django_belay.contract.names import job_scope
+from django_belay.records.reserved import JOB_SIGNALS
 from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 
@@ -196,6 +198,8 @@ class IndexFile:
         if deletions := [(job_id,) for job_id, row in jobs.items() if row is None]:
             for name in ("drop_jobs", "drop_steps_of_jobs", "drop_events_of_jobs"):
                 self._connection.executemany(statement(name), deletions)
+            signals = ((job_scope(job_id), name) for (job_id,) in deletions for name in JOB_SIGNALS)
+            self._connection.executemany(statement("drop_signals"), signals)
 
     def _write_table(self, table: str, rows: Mapping[str, TableRow | None]) -> None:
         upserts, deletions = [], []

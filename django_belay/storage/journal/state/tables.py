@@ -9,7 +9,9 @@ from typing import Any, Final, TypeVar
 
 import orjson
 
+from django_belay.contract.names import job_scope, parse_job_scope
 from django_belay.contract.state import TERMINAL, State
+from django_belay.records.reserved import JOB_SIGNALS
 from django_belay.storage.journal.format.definition import JobDefinition
 from django_belay.storage.journal.format.snapshot import CoreJob, JobState
 
@@ -75,6 +77,12 @@ class JobTable(Table[bytes, J]):
         return merge(sorted(open_keys), (key for key in super().__iter__() if key not in open_keys))
 
 
+def find_signal_job(key: str) -> int | None:
+    """Return the ID of the job with which a signal is pruned, if there is one."""
+    scope, _, name = key.partition("\0")
+    return parse_job_scope(scope) if name in JOB_SIGNALS else None
+
+
 class SignalTable(Table[str, dict[str, Any]]):
     """Signals by key. A key consists of the scope, a NUL character and the name."""
 
@@ -90,6 +98,12 @@ class SignalTable(Table[str, dict[str, Any]]):
     def list_keys(self, scope: str) -> list[str]:
         """Return the keys of the signals in a scope, ordered by name."""
         return [key for key in self.scan(f"{scope}\0", f"{scope}\1") if key in self]
+
+    def drop_job(self, job_id: int) -> None:
+        """Delete the signals that are pruned with a job."""
+        for key in self.list_keys(job_scope(job_id)):
+            if find_signal_job(key) is not None:
+                del self[key]
 
     def oldest_first(self, since_ms: int, *, until_ms: int) -> Iterator[tuple[int, str]]:
         """Yield the time and key of each signal that was sent between two times."""

@@ -24,6 +24,7 @@ from django_belay.storage.journal.format.extension import Row as RowRecord
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
+from django_belay.storage.journal.state.tables import find_signal_job
 
 from . import core, responses, strict
 from .finished import FinishedJob, FinishedJobs
@@ -101,6 +102,11 @@ class Memory:
     def has(self, job_id: int) -> bool:
         """Return whether the job exists and hasn't been pruned."""
         return self.get_state(job_id) is not None
+
+    def is_pruned_signal(self, key: str) -> bool:
+        """Return whether a signal was pruned with its job. It stays in its table until a compaction."""
+        job_id = find_signal_job(key)
+        return job_id is not None and not self.has(job_id)
 
     def is_core(self, job_id: int) -> bool:
         """Return whether an existing job is stored entirely in standard Store-v2 records."""

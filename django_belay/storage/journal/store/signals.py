@@ -17,6 +17,7 @@ from django_belay.records.messages import has_continued
 from django_belay.records.reserved import STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.marks import write
+from django_belay.storage.journal.state.tables import find_signal_job
 
 from . import transitions
 from .inboxes import is_awaited
@@ -34,7 +35,8 @@ class SignalOperations(StepOperations):
     ) -> Signal | None:
         after = None if newer_than is None else floor_ms(newer_than)
         for scope in scopes:
-            row = txn.table_row("signals", transitions.signal_key(scope, name))
+            key = transitions.signal_key(scope, name)
+            row = None if self.memory.is_pruned_signal(key) else txn.table_row("signals", key)
             if row is not None and (after is None or row["inserted_at"] > after):
                 return _to_signal(row)
         return None
@@ -50,7 +52,8 @@ class SignalOperations(StepOperations):
     def list_signals(self, txn: Transaction, scope: str) -> list[Signal]:
         """Return the signals in a scope, ordered by name."""
         signals = self.memory.state.signals
-        return [_to_signal(signals[key]) for key in signals.list_keys(scope)]
+        keys = signals.list_keys(scope)
+        return [_to_signal(signals[key]) for key in keys if not self.memory.is_pruned_signal(key)]
 
     @atomic("put_signal")
     def put_signal(
@@ -174,7 +177,8 @@ def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
 def _is_needed(txn: Transaction, key: str) -> bool:
     """Return whether a signal is for an unfinished job or workflow, or is a record within its lifetime."""
     scope, _, name = key.partition("\0")
-    if name in select(Place.SIGNAL, Lifetime.JOB) and (job_id := parse_job_scope(scope)) is not None:
+    job_id = find_signal_job(key)
+    if job_id is not None:
         return txn.has(job_id)
     if scope.startswith(select(Place.SCOPE, Lifetime.UNFINISHED)):
         scope = f"job:{name}"

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_belay.exceptions import StorageError
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
+from django_belay.storage.journal.state.tables import find_signal_job
 from django_belay.storage.transfer import (
     TABLES,
     TIMESTAMP_COLUMNS,
@@ -71,6 +72,11 @@ class JournalRows:
             return
         queue_names = {row.name for row in self._store.list_queues()}
         for key, row in Transaction(self._memory, "read", to_datetime(0)).table(table):
+            # A signal whose job is unknown is kept, because an import compares the numbers of rows.
+            signal_job_id = find_signal_job(key) if table == "signals" else None
+            job = None if signal_job_id is None else self._memory.finished.find(signal_job_id)
+            if job is not None and job.is_pruned:
+                continue
             if table != "queues" or key in queue_names:
                 yield {"name": key, **row} if table in _KEYED_BY_NAME else row
 
