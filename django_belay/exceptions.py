@@ -87,14 +87,18 @@ class InvalidInput(EnqueueError):
 
 
 class PayloadTooLarge(EnqueueError):
-    """An input, signal or event payload of ``size`` bytes exceeds the ``limit`` set by ``setting``."""
+    """An input, signal or event payload of ``size`` bytes exceeds the ``limit`` set by ``setting``.
 
-    def __init__(self, what: str, *, size: int, limit: int, setting: str) -> None:
+    For an input of several megabytes, ``size`` may be a lower bound.
+    """
+
+    def __init__(self, what: str, *, size: int, limit: int, setting: str, is_exact: bool = True) -> None:
         self.size = size
         self.limit = limit
         self.setting = setting
+        amount = f"{size:,}" if is_exact else f"at least {size:,}"
         super().__init__(
-            f"{what} is {size:,} bytes, which exceeds the limit of {limit:,} ({setting}). "
+            f"{what} is {amount} bytes, which exceeds the limit of {limit:,} ({setting}). "
             "Store the data elsewhere and pass a reference to it."
         )
 

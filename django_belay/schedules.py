@@ -401,7 +401,10 @@ def _json_input(kind: str | JobFunction[..., Any], input: Mapping[str, Any] | No
     arguments = {} if input is None else enqueue.check_mapping(input)
     if isinstance(kind, str):
         return dict(arguments)
-    return kind.definition.codec.encode((), arguments, max_depth=conf.get().max_depth)
+    limits = conf.get()
+    return kind.definition.codec.encode(
+        (), arguments, max_depth=limits.max_depth, max_bytes=limits.max_input_bytes
+    )
 
 
 def _comparable(row: CronRow) -> CronRow:

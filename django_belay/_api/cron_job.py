@@ -12,7 +12,8 @@ from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._options import merge_options
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import MAX_DEPTH, check_json, to_jsonb
+from django_belay.contract.json_size import to_input
+from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
 from django_belay.engine.supervisor.scheduler import PAUSE_KEY, is_pause_row
 from django_belay.exceptions import ConfigurationError, InvalidCron
@@ -131,7 +132,10 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
         return make_row_builder(definition.kind, replace(options, encrypted=False), now=now).make(value, b"")
     definition.codec.decode(value)
     rows = make_row_builder(definition.kind, options, now=now)
-    return rows.make(*to_jsonb(value, path="input", max_depth=conf.get().max_depth))
+    limits = conf.get()
+    return rows.make(
+        *to_input(value, path="input", max_depth=limits.max_depth, max_bytes=limits.max_input_bytes)
+    )
 
 
 def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:

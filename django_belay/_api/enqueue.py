@@ -17,7 +17,7 @@ from django_belay import conf
 from django_belay._api import saved_models
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import to_jsonb
+from django_belay.contract.json_size import to_input
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.running_job import EnqueueCall, find_running_job
@@ -79,7 +79,10 @@ def build_foreign_job(
     decode: Decode = dict,
 ) -> NewJob:
     """Build a row from a JSON input without validating it against a function's signature."""
-    value, data = to_jsonb(dict(input), path=path, max_depth=conf.get().max_depth)
+    limits = conf.get()
+    value, data = to_input(
+        dict(input), path=path, max_depth=limits.max_depth, max_bytes=limits.max_input_bytes
+    )
     return make_row_builder(kind, options, now=now, decode=decode).make(value, data, path=path)
 
 
@@ -88,12 +91,14 @@ class JobBuilder:
 
     def __init__(self, definition: JobDefinition, options: JobOptions, now: datetime) -> None:
         self._codec = definition.codec
-        self._max_depth = conf.get().max_depth
+        self._limits = conf.get()
         self._rows = make_row_builder(definition.kind, options, now=now, decode=definition.codec.decode)
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str = "input") -> NewJob:
         """Validate the arguments and return the row to insert. ``path`` prefixes error messages."""
-        value, data = self._codec.encode_json(args, kwargs, path=path, max_depth=self._max_depth)
+        value, data = self._codec.encode_json(
+            args, kwargs, path=path, max_depth=self._limits.max_depth, max_bytes=self._limits.max_input_bytes
+        )
         return self._rows.make(value, data, path=path)
 
     def make_many(self, inputs: Iterable[Mapping[str, Any]]) -> Iterator[NewJob]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
+from django_belay.contract.json_size import dump_any_size
 from django_belay.contract.json_value import JsonError, dumps, path_part, require_finite_float
 
 _MISSING = object()
@@ -41,7 +42,7 @@ def model_class(cls: Any) -> Any:
 
 def load_model(annotation: Any, data: Any) -> Any:
     """Validate JSON data as a model, or raise ``JsonError``."""
-    return _validate(annotation, _adapter(annotation).validate_json, dumps(data))
+    return _validate(annotation, _adapter(annotation).validate_json, dump_any_size(data))
 
 
 def create_model(annotation: Any, fields: Mapping[str, Any]) -> Any:

@@ -24,7 +24,8 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
-from django_belay.contract.json_value import JsonRules, check_json, normalize_json, to_jsonb
+from django_belay.contract.json_size import INPUT_SETTING, to_input
+from django_belay.contract.json_value import JsonRules, check_json, normalize_json
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.keys import CallKeys, Decode, with_former
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
@@ -134,7 +135,7 @@ class RowBuilder:
         """
         if len(data) > self._limits.max_input_bytes:
             limit = self._limits.max_input_bytes
-            raise PayloadTooLarge(path, size=len(data), limit=limit, setting='BELAY["MAX_INPUT_BYTES"]')
+            raise PayloadTooLarge(path, size=len(data), limit=limit, setting=INPUT_SETTING)
         if self._is_plain:
             return NewJob(input=value, **self._shared, **fields)
 
@@ -236,7 +237,7 @@ class ChildRowBuilder:
     """
 
     def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
-        self._max_depth = options.max_depth
+        self._limits = {"max_depth": options.max_depth, "max_bytes": options.max_input_bytes}
         self.kind, self._definition, job_options = resolve_child(job, registry)
         if job_options.unique or job_options.debounce:  # The spawn needs the row's unique key.
             option = "unique" if job_options.unique else "debounce"
@@ -266,8 +267,8 @@ class ChildRowBuilder:
                 f"expected a dictionary of job arguments, got {type(arguments).__name__}", path=path
             )
         if self._definition is not None:
-            return self._definition.codec.encode_json((), arguments, path=path, max_depth=self._max_depth)
-        return to_jsonb({**self._defaults, **arguments}, path=path, max_depth=self._max_depth)
+            return self._definition.codec.encode_json((), arguments, path=path, **self._limits)
+        return to_input({**self._defaults, **arguments}, path=path, **self._limits)
 
 
 def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:

@@ -8,13 +8,15 @@ they get the defaults of the code version that runs the job.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Never, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads, to_jsonb
+from django_belay.contract.json_size import to_input
+from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.pydantic_models import create_model, dump_model, load_model, members, model_fields
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -103,6 +105,7 @@ class InputCodec:
         *,
         path: str = "input",
         max_depth: int = MAX_INPUT_DEPTH,
+        max_bytes: int = sys.maxsize,
     ) -> dict[str, Any]:
         """Validate arguments and return them as a JSON object that ``jsonb`` can store exactly.
 
@@ -113,9 +116,10 @@ class InputCodec:
 
         Raises:
             InvalidInput: An argument is missing, unexpected, of the wrong type or cannot be stored.
+            PayloadTooLarge: The input is clearly over ``max_bytes``. See ``to_input()``.
             ConfigurationError: An annotation is undefined or unsupported.
         """
-        return self.encode_json(args, kwargs, path=path, max_depth=max_depth)[0]
+        return self.encode_json(args, kwargs, path=path, max_depth=max_depth, max_bytes=max_bytes)[0]
 
     def encode_json(
         self,
@@ -124,6 +128,7 @@ class InputCodec:
         *,
         path: str = "input",
         max_depth: int = MAX_INPUT_DEPTH,
+        max_bytes: int = sys.maxsize,
     ) -> tuple[dict[str, Any], bytes]:
         """Return the result of ``encode()`` and its JSON bytes, which validation produces anyway."""
         arguments = self.bind(args, kwargs, path) if args else kwargs
@@ -132,7 +137,7 @@ class InputCodec:
             raise InvalidInput(
                 "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
             )
-        return to_jsonb(members, path=path, max_depth=max_depth)
+        return to_input(members, path=path, max_depth=max_depth, max_bytes=max_bytes)
 
     def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
         """Convert a stored, decrypted input to keyword arguments of the annotated types.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from django_belay.contract.json_value import JsonError, json_text
@@ -13,7 +14,7 @@ from django_belay.engine.durable.calls.identities import list_digests
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
-from django_belay.exceptions import ChildrenFailed, ConfigurationError, StepMismatch
+from django_belay.exceptions import ChildrenFailed, ConfigurationError, PayloadTooLarge, StepMismatch
 from django_belay.inputs import return_codec
 from django_belay.records.reserved import CALLED, SPAWN
 from django_belay.records.step_history import Header, read_value
@@ -32,8 +33,18 @@ class ChildCall:
             )
         self._attempt, self._job = attempt, job
         self._codec = return_codec(job.definition.function)
-        self._input = job.definition.codec.encode(args, kwargs, max_depth=attempt.services.options.max_depth)
+        options = attempt.services.options
+        encode = partial(job.definition.codec.encode, args, kwargs, max_depth=options.max_depth)
+        self._too_large: PayloadTooLarge | None = None
+        try:
+            self._input = encode(max_bytes=options.max_input_bytes)
+        except (
+            PayloadTooLarge
+        ) as error:  # The call still takes a name, as it does when it is just over the limit.
+            self._too_large = error
         self._name = self._take_name()
+        if self._too_large and CALLED + attempt.calls.qualify(self._name) in attempt.calls.history.steps:
+            self._input, self._too_large = encode(), None  # An earlier run may have had a higher limit.
         while self._is_bypassed():
             self._name = self._take_name()
         spawn = SPAWN + attempt.calls.qualify(self._name)
@@ -63,6 +74,8 @@ class ChildCall:
         """Enqueue the child job, unless an earlier run has."""
         attempt, calls = self._attempt, self._attempt.calls
         with calls.durable(), attempt.run.engine():
+            if self._too_large:
+                raise self._too_large
             name, digests = calls.qualify(self._name), self._list_digests()
             record = attempt.steps.find(CALLED + name)
             if record is None:

@@ -96,7 +96,11 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
         definition.kind, options, limits=services.options, meta_sources=(), now=services.clock.now()
     )
     value, data = definition.codec.encode_json(
-        (), definition.codec.wrap_arguments(arguments), path="input", max_depth=services.options.max_depth
+        (),
+        definition.codec.wrap_arguments(arguments),
+        path="input",
+        max_depth=services.options.max_depth,
+        max_bytes=services.options.max_input_bytes,
     )
     serial = definition.options.serial
     if callable(serial) and SERIAL_KEY in meta:

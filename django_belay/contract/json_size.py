@@ -1,0 +1,80 @@
+"""Serialize values that may be very large.
+
+orjson reserves about eight times a string's length, and crashes the process if it cannot. These functions therefore
+measure a value first. For plain data, that replaces the parsing with which ``json_value`` checks orjson's output.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from math import isfinite
+from typing import Any
+
+import orjson
+
+from django_belay.contract.json_value import MAX_DEPTH, JsonRules, dumps, normalize_json, to_jsonb
+from django_belay.exceptions import PayloadTooLarge
+
+INPUT_SETTING = 'BELAY["MAX_INPUT_BYTES"]'
+#: An input up to this size is serialized even if it exceeds its limit, so that the error can give its exact size.
+_EXACT_BYTES = 4 * 2**20
+#: ``dump_any_size()`` uses the standard library above this size.
+_ORJSON_BYTES = 32 * 2**20
+
+
+def to_input(value: dict[str, Any], *, path: str, max_depth: int, max_bytes: int) -> tuple[Any, bytes]:
+    """Like ``to_jsonb()``, but raise ``PayloadTooLarge`` for a job's input that is clearly over ``max_bytes``.
+
+    The caller checks the exact size.
+    """
+    stop_at = max_bytes if max_bytes > _EXACT_BYTES else _EXACT_BYTES
+    size, data = _measure_and_dump(value, max_depth, stop_at)
+    if size > stop_at:
+        raise PayloadTooLarge(path, size=size, limit=max_bytes, setting=INPUT_SETTING, is_exact=False)
+    if data is None or b"\\u0000" in data:
+        return to_jsonb(value, path=path, max_depth=max_depth)
+    return value, data
+
+
+def dump_any_size(value: Any) -> bytes:
+    """Like ``dumps()``, but use less memory for a very large value."""
+    size, data = _measure_and_dump(value, MAX_DEPTH, _ORJSON_BYTES)
+    if size > _ORJSON_BYTES:
+        return json.dumps(normalize_json(value, JsonRules.envelope()), ensure_ascii=False).encode()
+    return data or dumps(value)
+
+
+def _measure_and_dump(value: Any, max_depth: int, stop_at: int) -> tuple[int, bytes | None]:
+    """Return a lower bound of a value's size as JSON, and the JSON if it is plain data within both limits."""
+    size, is_plain = 0, True
+    # Each entry has a container's contents and their depth. A flat input takes only one iteration.
+    pending: list[tuple[Iterable[Any], int]]
+    pending = [((*value, *value.values()), 2) if type(value) is dict else ((value,), 1)]
+    while pending:
+        items, depth = pending.pop()
+        if depth > max_depth or size > stop_at:
+            return size, None
+        for item in items:
+            cls = type(item)  # isinstance() would evaluate lazy objects.
+            if cls is str:
+                size += len(item)
+            elif cls is int or cls is bool or item is None or (cls is float and isfinite(item)):
+                pass
+            elif cls is dict or issubclass(cls, dict):
+                size += 4 * len(item)  # Two quotes, a colon and a comma.
+                is_plain &= cls is dict
+                pending.append(((*item, *item.values()), depth + 1))
+                if size > stop_at:
+                    break
+            elif cls is list or issubclass(cls, (list, tuple)):
+                size += len(item)
+                is_plain &= cls is list
+                pending.append((item, depth + 1))
+            else:
+                size += len(item) if issubclass(cls, str) else 0
+                is_plain = False
+    try:
+        return size, orjson.dumps(value) if is_plain and size <= stop_at else None
+    except TypeError:  # A key is not a string, an integer exceeds 64 bits, or a string has a lone surrogate.
+        return size, None
