@@ -10,7 +10,6 @@ import logging
 import os
 import subprocess
 import tempfile
-import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.process import BaseProcess
@@ -89,18 +88,14 @@ def allow_another_thread(executor: ThreadPoolExecutor) -> None:
     executor._max_workers += 1
 
 
-def list_exit_finalizers() -> list[Any]:
-    """Return the ``weakref.finalize`` objects that run when the interpreter exits."""
-    return [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
-
-
 def run_exit_handlers() -> None:
     """Run the ``atexit`` handlers, for a process that cannot exit normally."""
     atexit._run_exitfuncs()
 
 
-def exit_without_unwinding(code: int) -> NoReturn:
-    """Shut the interpreter down normally, but without running the callers' ``finally`` and ``with`` blocks."""
+def exit_without_handlers(code: int) -> NoReturn:
+    """Shut the interpreter down without running ``atexit`` handlers or the callers' ``finally`` blocks."""
+    atexit._clear()
     ctypes.pythonapi.Py_Exit(code)
     raise AssertionError("Py_Exit() returned.")
 

@@ -25,7 +25,6 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from django_belay._compat.cpython import run_exit_handlers
 from django_belay._compat.django import finish_setup, get_all_settings
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
@@ -149,16 +148,12 @@ def _run_instead_of_program(
 ) -> NoReturn:
     # multiprocessing and Django's reloader start the module that this names.
     sys.modules["__main__"].__spec__ = spec
-    process_id = os.getpid()
     try:
         finish_setup(app_config)
         code = main()
     except Exception as error:  # The program could catch it and continue.
         sys.excepthook(type(error), error, error.__traceback__)
         code = 1
-    if os.getpid() != process_id:  # The process of an isolated job must not run the program's cleanup.
-        run_exit_handlers()
-        exit_now(code or 0)
     sys.exit(code)
 
 

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import logging
-import sys
-import threading
 import time
-from logging.handlers import QueueHandler
-from queue import Queue, SimpleQueue
 
 from django.conf import settings
 
@@ -51,18 +47,6 @@ def configure_logging(verbosity: int) -> None:
     budget_logger = logging.getLogger("django_belay.connections")
     if verbosity >= 1 and not budget_logger.level:
         budget_logger.setLevel(logging.INFO)
-
-
-def report_unread_log_queue() -> None:
-    """In a forked worker process, report that log records go to a queue that no thread is left to read."""
-    # A subclass of the handler may start a listener itself.
-    loggers = [logging.root, *(one for one in list_loggers().values() if isinstance(one, logging.Logger))]
-    queues = [one.queue for logger in loggers for one in logger.handlers if type(one) is QueueHandler]
-    if threading.active_count() == 1 and any(isinstance(queue, Queue | SimpleQueue) for queue in queues):
-        sys.stderr.write(
-            "The records of a QueueHandler are lost in forked processes, where its QueueListener has no thread. "
-            "Create a new queue and listener in each fork with os.register_at_fork(after_in_child=...).\n"
-        )
 
 
 def _has_handlers(name: str) -> bool:

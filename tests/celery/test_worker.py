@@ -71,7 +71,7 @@ def test_tasks_share_the_load_of_the_command(project, options, loads):
         thread = threading.Thread(target=wait_for, args=["never"], daemon=True)
         thread.start()
         own = connection.get_new_connection(connection.get_connection_params())
-        atexit.register(lambda: (own.close(), Path("exited").touch()))
+        atexit.register(own.close)
 
         @job(max_attempts=1)
         def native():
@@ -80,6 +80,7 @@ def test_tasks_share_the_load_of_the_command(project, options, loads):
 
         @app.task
         def first():
+            atexit.register(Path("exited").touch)
             native.enqueue()
     """
     create(project, tasks, "CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
@@ -125,6 +126,40 @@ def test_idle_processes_exit_except_one(project):
     call(project, "busy.delay()")
     project.until(lambda: len(project.notes()) == 6)
     assert project.notes()[-1] in project.notes()[:3]
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(("--preload",), marks=pytest.mark.full)])
+def test_replaced_task_process_keeps_inherited_files_and_delivers_its_logs(project, options):
+    tasks = """
+        import atexit, logging.handlers, queue, tempfile
+        from django.conf import settings
+
+        scratch = tempfile.mkdtemp(dir=".", prefix="made-")
+        atexit.register(os.rmdir, scratch)
+        listener = logging.handlers.QueueListener(queue.Queue(), logging.FileHandler("notes"))
+        listener.start()
+        atexit.register(listener.stop)
+        audit = logging.getLogger("audit")
+        audit.addHandler(logging.handlers.QueueHandler(listener.queue))
+        signals.worker_process_init.connect(lambda **_: audit.error("init"), weak=False)
+        signals.worker_process_shutdown.connect(lambda **_: audit.error("exit"), weak=False)
+
+        @app.task
+        def look():
+            audit.error(os.path.exists(settings.KEY_FILE) and os.path.exists(scratch))
+    """
+    settings = """
+        import tempfile
+        key = tempfile.NamedTemporaryFile(dir=".", prefix="made-")
+        KEY_FILE = key.name
+        CELERY_WORKER_CONCURRENCY = CELERY_WORKER_MAX_TASKS_PER_CHILD = 1
+    """
+    create(project, tasks, dedent(settings))
+    call(project, "look.delay(); look.delay()")
+    before = set(project.path.glob("made-*"))
+    assert "QueueHandler" not in project.work(*options)
+    assert project.notes() == ["init", "True", "exit"] * 2
+    project.until(lambda: set(project.path.glob("made-*")) == before)
 
 
 @pytest.mark.parametrize("has_setup_receiver", [False, pytest.param(True, marks=pytest.mark.full)])

@@ -240,23 +240,3 @@ def test_options_and_secondary_databases_may_vary_by_process(project):
     project.python("look.enqueue()")
     project.work()
     assert project.notes() == [str((["default", "scratch"], False))]
-
-
-@pytest.mark.parametrize("is_restarted", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_log_queue_without_a_listener_is_reported(project, is_restarted):
-    jobs = f"""
-        import logging.handlers, queue
-
-        handler = logging.handlers.QueueHandler(queue.SimpleQueue())
-        logging.getLogger("shop").addHandler(handler)
-
-        def listen():
-            handler.queue = queue.SimpleQueue()
-            logging.handlers.QueueListener(handler.queue, logging.StreamHandler()).start()
-
-        listen()
-        if {is_restarted}:
-            os.register_at_fork(after_in_child=listen)
-    """
-    project.create(jobs)
-    assert ("QueueListener has no thread" in project.work("--preload")) != is_restarted

@@ -27,6 +27,7 @@ UNSAFE_MODULES = {
 #: Modules that import one of those, mostly multiprocessing, whose connections pickle their messages.
 PICKLED = {
     "_compat/cpython.py:<module>": "only wraps the start of a process",
+    "_compat/forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
     "engine/isolation.py:<module>": "the worker's end of the socket pair to an isolated job",
     "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",

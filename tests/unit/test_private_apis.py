@@ -61,7 +61,6 @@ INTROSPECTING_MODULES = {
     "engine/launcher.py",
     "engine/legacy/middleware.py",
     "engine/legacy/recorded_time.py",
-    "engine/worker/forkserver.py",
     "testing/_interruptions.py",
     "testing/_isolation.py",
     "testing/_variables.py",

@@ -10,37 +10,21 @@ responds to ``PING`` at once.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import gc
-import io
 import os
 import select
 import signal
 import socket
 import struct
-import weakref
-from typing import Any, Final
+from typing import Final
 
-from django_belay._compat.cpython import list_exit_finalizers
+from django_belay.engine.worker import forks
 
 REQUEST: Final = struct.Struct("!cQ")
 RESPONSE: Final = struct.Struct("!Qi")
 RUN: Final = b"r"
 KILL: Final = b"k"
 PING: Final = b"p"
-_BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-
-_frozen_files: weakref.WeakSet[Any] = weakref.WeakSet()
-
-
-def freeze() -> None:
-    """Prepare the objects of this process to be shared with its forks."""
-    _frozen_files.update(obj for obj in gc.get_objects() if type(obj) in _BUFFERED_FILES)
-    _flush()  # Otherwise every forked process would write the buffered data again.
-    # A collection is slow and makes a fork copy the objects. Frozen files need an explicit flush instead.
-    gc.freeze()
-    atexit.register(_flush)
 
 
 def serve(control: socket.socket, *, runs_jobs: bool = True) -> socket.socket | None:
@@ -49,22 +33,11 @@ def serve(control: socket.socket, *, runs_jobs: bool = True) -> socket.socket | 
     If the forks run jobs, each gets a process group, and those that remain at the end are killed.
 
     Returns:
-        In each forked process, the socket of its job, so that the process can exit like any interpreter.
+        In each forked process, the socket of its job. The process must exit through ``forks``.
         In the server, ``None``.
     """
-    # Finalizers created so far, such as those of temporary directories, belong to the server.
-    inherited = list_exit_finalizers()
-    freeze()
-    job_socket = ForkServer(control, runs_jobs=runs_jobs).serve()
-    for finalizer in inherited:
-        finalizer.atexit = job_socket is None
-    return job_socket
-
-
-def _flush() -> None:
-    for file in _frozen_files:
-        with contextlib.suppress(OSError, ValueError):  # It may be closed.
-            file.flush()
+    with forks.forking():
+        return ForkServer(control, runs_jobs=runs_jobs).serve()
 
 
 class ForkServer:
@@ -85,7 +58,11 @@ class ForkServer:
         try:
             self._loop()
             return self._job_socket
-        finally:
+        finally:  # In the server and in each fork.
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            self._wakeup_reader.close()
+            self._wakeup_writer.close()
             for pid in self._tokens if self._runs_jobs else ():
                 os.kill(pid, signal.SIGKILL)
                 _kill_group(pid)
@@ -133,10 +110,7 @@ class ForkServer:
         self._tokens = {}
         if self._runs_jobs:
             os.setpgid(0, 0)  # A new process group lets the job's subprocesses be killed with it.
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for sock in (self._control, self._wakeup_reader, self._wakeup_writer):
-            sock.close()
+        self._control.close()
         self._job_socket = job_socket.dup()
 
     def _reap(self) -> None:

@@ -22,6 +22,7 @@ from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import CancelStage, Interrupted, Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
+from django_belay.engine.worker import forks
 from django_belay.engine.worker.isolated_executor import Assignment, Counted, Paused
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
@@ -56,6 +57,7 @@ def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callab
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
         if extension := services.registry.get(connection.recv()).extension:
             extension.start_process()
+        forks.resume_logging()
         connection.send(True)
         inbox = _Inbox(connection, services)
         message = inbox.messages.get()

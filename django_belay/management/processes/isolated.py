@@ -13,6 +13,7 @@ from functools import partial
 
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.launcher import ignore_signal
+from django_belay.engine.worker import forks
 from django_belay.engine.worker.forkserver import serve
 from django_belay.management import startup
 from django_belay.management.processes.worker import (
@@ -49,17 +50,21 @@ def run(control: socket.socket, overrides: Overrides) -> int:
     prepare_to_fork()
     db.provider()  # Otherwise every forked process would import it.
     control.setblocking(True)
-    if (job_socket := serve(control)) is None:
-        return 0
-    open_storage = partial(db.storage_for_worker, pool_size=POOL_SIZE, application_name="belay-isolated")
-    services = Services(
-        storage=open_storage(),
-        clock=clock,
-        registry=registry,
-        options=options,
-        hooks=worker_hooks(JobConnections(processes=1, logs_budget=False)),
-    )
-    return run_jobs(job_socket, services, open_storage)
+
+    def run_fork(job_socket: socket.socket) -> int:
+        open_storage = partial(db.storage_for_worker, pool_size=POOL_SIZE, application_name="belay-isolated")
+        services = Services(
+            storage=open_storage(),
+            clock=clock,
+            registry=registry,
+            options=options,
+            hooks=worker_hooks(JobConnections(processes=1, logs_budget=False)),
+        )
+        return run_jobs(job_socket, services, open_storage)
+
+    if (job_socket := serve(control)) is not None:
+        forks.run_and_exit(partial(run_fork, job_socket))
+    return 0
 
 
 def _ignore_signals() -> None:

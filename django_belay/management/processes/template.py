@@ -16,12 +16,11 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
-from typing import Final, Literal, NoReturn
+from typing import Final, Literal
 
 import psutil
 
 from django_belay import db
-from django_belay._compat.cpython import exit_without_unwinding
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.db.job_connections import close_before_fork
 from django_belay.engine.ipc import Channel
@@ -34,11 +33,10 @@ from django_belay.engine.launcher import (
 )
 from django_belay.engine.programs import adopt_marker, is_running, new_marker
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker import forkserver
+from django_belay.engine.worker import forks, forkserver
 from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.management.processes import isolated, worker
 from django_belay.management.processes.worker import Overrides
-from django_belay.management.worker_logging import report_unread_log_queue
 
 Role = Literal["worker", "fork server"]
 
@@ -63,13 +61,13 @@ class Template:
         open_standard_files()
         db.provider()  # Otherwise every process would import it.
         close_before_fork()
-        forkserver.freeze()
         self._control, theirs = socket.socketpair()
         with theirs:
-            self._pid = os.fork()
+            with forks.forking():
+                self._pid = os.fork()
             if not self._pid:
                 self._control.close()
-                _run_template(theirs, self._overrides)
+                forks.run_and_exit(lambda: _run_template(theirs, self._overrides))
         self._control.setblocking(True)
         self._client = ForkServerClient(self._control, on_exit=self._on_exit)
 
@@ -149,27 +147,19 @@ class ForkedProcess:
                 self._process.kill()
 
 
-def _run_template(control: socket.socket, overrides: Overrides) -> NoReturn:
-    """Serve the supervisor. Neither the template nor its forks return to the program that ran the command."""
-    code: object = 1
-    try:
-        # A service manager signals every process, and the template must stay to report their exits.
-        ignore_signal(signal.SIGINT)
-        ignore_signal(signal.SIGTERM)
-        with open(os.devnull, "rb") as null:
-            os.dup2(null.fileno(), 0)
-        # multiprocessing starts the module that this names.
-        sys.modules["__main__"].__spec__ = find_spec(worker.__name__)
-        control.setblocking(True)
-        if (sock := forkserver.serve(control, runs_jobs=False)) is None:
-            os._exit(0)  # The exit handlers belong to the command.
-        code = _run_fork(sock, overrides)
-    except SystemExit as error:
-        code = error.code or 0
-    except BaseException as error:
-        sys.excepthook(type(error), error, error.__traceback__)
-    finally:
-        exit_without_unwinding(code if isinstance(code, int) else 1)
+def _run_template(control: socket.socket, overrides: Overrides) -> int:
+    """Serve the supervisor. In each fork, run the requested process and return its exit code."""
+    # A service manager signals every process, and the template must stay to report their exits.
+    ignore_signal(signal.SIGINT)
+    ignore_signal(signal.SIGTERM)
+    with open(os.devnull, "rb") as null:
+        os.dup2(null.fileno(), 0)
+    # multiprocessing starts the module that this names.
+    sys.modules["__main__"].__spec__ = find_spec(worker.__name__)
+    control.setblocking(True)
+    if (sock := forkserver.serve(control, runs_jobs=False)) is None:
+        forks.exit_unused()
+    return _run_fork(sock, overrides)
 
 
 def _run_fork(sock: socket.socket, overrides: Overrides) -> int:
@@ -185,11 +175,10 @@ def _run_fork(sock: socket.socket, overrides: Overrides) -> int:
     except OSError:  # The supervisor has stopped waiting.
         os._exit(1)
     if role == "fork server" and not _await_request(sock):
-        os._exit(0)
+        forks.exit_unused()
     reuse_metric_files()
     if role == "fork server":
         return isolated.run(sock, overrides)
-    report_unread_log_queue()
     return worker.run(sock, overrides)
 
 

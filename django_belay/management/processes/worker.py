@@ -23,7 +23,6 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from django_belay._compat.cpython import run_exit_handlers
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.ipc import Channel
 from django_belay.engine.launcher import (
@@ -36,6 +35,7 @@ from django_belay.engine.launcher import (
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
+from django_belay.engine.worker import forks
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import startup
 from django_belay.management.worker_logging import configure_logging, logs_every_job
@@ -101,6 +101,7 @@ def run(sock: socket.socket, overrides: Overrides) -> int:
     """Run the worker process until it stops, and return the exit code."""
     with exit_if_misconfigured():
         prepare_for_jobs(overrides)
+        forks.resume_logging()
         return _run(Channel(sock), overrides)
 
 
@@ -175,8 +176,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     if not stopped_cleanly:
         # A thread is still running a job. A normal exit would wait for that thread or crash it.
         kill_programs(os.environ[MARKER_VARIABLE])
-        run_exit_handlers()
-        startup.exit_now(code)
+        forks.clean_up(then=partial(startup.exit_now, code))
     services.storage.close()
     return code
 
