@@ -34,7 +34,7 @@ def run(project, code, *options, **belay):
 )
 def test_only_the_process_that_made_a_thing_cleans_it_up(project, options):
     code = """
-        import atexit, multiprocessing.util, tempfile, weakref
+        import multiprocessing.util, tempfile, weakref
 
         def make(kind):
             return tempfile.mkdtemp(dir=".", prefix=f"made-{kind}-")
@@ -47,7 +47,6 @@ def test_only_the_process_that_made_a_thing_cleans_it_up(project, options):
                 remove(self.name)
 
         def register():
-            atexit.register(os.rmdir, make("atexit"))
             weakref.finalize(Directory, os.rmdir, make("finalize"))
 
         def make_all():
@@ -76,7 +75,20 @@ def test_only_the_process_that_made_a_thing_cleans_it_up(project, options):
     project.until(lambda: not list(project.path.glob("made-*")))
 
 
-def test_fork_with_a_stuck_job_runs_only_its_own_exit_handlers(project):
+@with_and_without_preload
+def test_exit_handler_from_import_time_sends_what_jobs_have_buffered(project, options):
+    code = """
+        import atexit
+
+        buffer = []
+        work = buffer.append
+        atexit.register(lambda: [note(name) for name in buffer])
+    """
+    run(project, code, *options)
+    assert sorted(project.notes()) == ["a", "b", "c"]
+
+
+def test_fork_with_a_stuck_job_runs_its_exit_handlers(project):
     jobs = """
         import atexit
 
@@ -95,7 +107,7 @@ def test_fork_with_a_stuck_job_runs_only_its_own_exit_handlers(project):
     project.until((project.path / "started").exists)
     worker.terminate()
     worker.wait(60)
-    assert project.notes() == ["own", "inherited"]
+    assert project.notes() == ["own", "inherited", "inherited"]  # The last is the command's.
 
 
 TELEMETRY = """

@@ -7,6 +7,8 @@ telemetry, because their buffers hold its own output.
 
 ``atexit`` runs the newest handler first, so a *boundary* handler, registered just before the fork, separates the
 two groups. Clearing the handlers in the fork would also discard those of ``os.register_at_fork()`` callbacks.
+
+The processes of native jobs are an exception for ``atexit``: see ``keep_inherited_handlers()``.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class _State:
     """What this process has inherited, over any number of forks."""
 
     is_fork: bool = False
+    runs_inherited_handlers: bool = False
     files: list[Any] = field(default_factory=list)
     provider_shutdowns: list[Callable[[], None]] = field(default_factory=list)
     log_queues: LogQueues = field(default_factory=LogQueues)
@@ -73,6 +76,17 @@ def forking() -> Iterator[None]:
     _state.log_queues.inherit(log_objects)
 
 
+def keep_inherited_handlers() -> None:
+    """Make a fork run the ``atexit`` handlers that it inherited, too.
+
+    Released programs rely on this to send what their jobs have buffered, and such a handler cannot be told from
+    one that cleans up. Celery's own task processes don't run them, so the bridge's don't either.
+    """
+    if _state.is_fork:
+        _state.runs_inherited_handlers = True
+        atexit.unregister(logging.shutdown)  # clean_up() calls it once the log queues are empty.
+
+
 def resume_logging() -> None:
     """In a fork that is about to run jobs, deliver the records of inherited log queues."""
     if _state.is_fork:
@@ -94,7 +108,7 @@ def run_and_exit(main: Callable[[], int]) -> NoReturn:
 
 
 def clean_up(*, then: Callable[[], NoReturn]) -> NoReturn:
-    """Run this process's own exit handlers and flush its output, whether or not it is a fork."""
+    """Run this process's exit handlers and flush its output, whether or not it is a fork."""
 
     def finish() -> NoReturn:
         # Each of these libraries registers one handler, which also covers what the fork added.
@@ -109,9 +123,13 @@ def clean_up(*, then: Callable[[], NoReturn]) -> NoReturn:
         )
         then()
 
-    _state.finish = finish
+    _state.log_queues.detach()
+    if not _state.runs_inherited_handlers:
+        _state.finish = finish
     run_exit_handlers()
-    then()  # It is not a fork.
+    if _state.is_fork:
+        finish()
+    then()
 
 
 def exit_unused() -> NoReturn:

@@ -57,6 +57,8 @@ def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callab
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
         if extension := services.registry.get(connection.recv()).extension:
             extension.start_process()
+        else:
+            forks.keep_inherited_handlers()
         forks.resume_logging()
         connection.send(True)
         inbox = _Inbox(connection, services)

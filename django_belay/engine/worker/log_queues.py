@@ -38,11 +38,14 @@ class LogQueues:
         if threading.active_count() == 1 and any(map(_needs_listener, handlers)):
             self._warn()
 
-    def close(self) -> None:
-        """Wait until the records of this process have been handled."""
+    def detach(self) -> None:
+        """Keep ``listener.stop()`` in this process from stopping the parent's listener through a shared queue."""
         for obj in self._inherited:
             if isinstance(obj, QueueListener) and not _has_local_queue(obj) and not _is_running(obj):
-                obj.queue = SimpleQueue()  # A handler's close() must not stop the parent's listener.
+                obj.queue = SimpleQueue()
+
+    def close(self) -> None:
+        """Wait until the records of this process have been handled."""
         handlers, listeners = self._find()
         running = [*filter(_is_running, listeners), *_start_relays(handlers, listeners)]
         for listener in running:

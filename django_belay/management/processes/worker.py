@@ -101,6 +101,7 @@ def run(sock: socket.socket, overrides: Overrides) -> int:
     """Run the worker process until it stops, and return the exit code."""
     with exit_if_misconfigured():
         prepare_for_jobs(overrides)
+        forks.keep_inherited_handlers()
         forks.resume_logging()
         return _run(Channel(sock), overrides)
 
