@@ -39,6 +39,7 @@ ON_BOTH_BACKENDS = (
     f"{API}test_cron.py::test_unknown_kind_in_a_row_with_our_marker_fires",
     f"{API}test_debounce.py",
     f"{API}test_divergences.py",
+    f"{API}test_failing_callbacks.py",
     f"{API}test_forks.py",
     f"{API}test_generated_changes.py",
     f"{API}test_messages.py",
@@ -62,6 +63,7 @@ PROCESS_PATHS = (
     "tests/crash/test_two_projects.py",
     "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written",
     "tests/platforms/",
+    "tests/projects/test_calls_in_ready.py",
     "tests/projects/test_outbox.py",
     "tests/projects/test_pages_without_owner.py",
 )
