@@ -12,7 +12,7 @@ from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._options import merge_options
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_size import to_input
+from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
 from django_belay.engine.supervisor.scheduler import PAUSE_KEY, is_pause_row
@@ -134,7 +134,7 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     rows = make_row_builder(definition.kind, options, now=now)
     limits = conf.get()
     return rows.make(
-        *to_input(value, path="input", max_depth=limits.max_depth, max_bytes=limits.max_input_bytes)
+        *to_bounded_jsonb(value, path="input", max_depth=limits.max_depth, max_bytes=limits.max_input_bytes)
     )
 
 

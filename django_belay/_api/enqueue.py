@@ -17,7 +17,7 @@ from django_belay import conf
 from django_belay._api import saved_models
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_size import to_input
+from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.running_job import EnqueueCall, find_running_job
@@ -80,7 +80,7 @@ def build_foreign_job(
 ) -> NewJob:
     """Build a row from a JSON input without validating it against a function's signature."""
     limits = conf.get()
-    value, data = to_input(
+    value, data = to_bounded_jsonb(
         dict(input), path=path, max_depth=limits.max_depth, max_bytes=limits.max_input_bytes
     )
     return make_row_builder(kind, options, now=now, decode=decode).make(value, data, path=path)

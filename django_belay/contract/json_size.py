@@ -17,21 +17,23 @@ from django_belay.contract.json_value import MAX_DEPTH, JsonRules, dumps, normal
 from django_belay.exceptions import PayloadTooLarge
 
 INPUT_SETTING = 'BELAY["MAX_INPUT_BYTES"]'
-#: An input up to this size is serialized even if it exceeds its limit, so that the error can give its exact size.
+#: A value up to this size is serialized even if it exceeds its limit, so that the error can give its exact size.
 _EXACT_BYTES = 4 * 2**20
 #: ``dump_any_size()`` uses the standard library above this size.
 _ORJSON_BYTES = 32 * 2**20
 
 
-def to_input(value: dict[str, Any], *, path: str, max_depth: int, max_bytes: int) -> tuple[Any, bytes]:
-    """Like ``to_jsonb()``, but raise ``PayloadTooLarge`` for a job's input that is clearly over ``max_bytes``.
+def to_bounded_jsonb(
+    value: Any, *, path: str, max_depth: int, max_bytes: int, setting: str = INPUT_SETTING
+) -> tuple[Any, bytes]:
+    """Like ``to_jsonb()``, but raise ``PayloadTooLarge`` for a value that is clearly over ``max_bytes``.
 
     The caller checks the exact size.
     """
-    stop_at = max_bytes if max_bytes > _EXACT_BYTES else _EXACT_BYTES
+    stop_at = max(max_bytes, _EXACT_BYTES)
     size, data = _measure_and_dump(value, max_depth, stop_at)
     if size > stop_at:
-        raise PayloadTooLarge(path, size=size, limit=max_bytes, setting=INPUT_SETTING, is_exact=False)
+        raise PayloadTooLarge(path, size=size, limit=max_bytes, setting=setting, is_exact=False)
     if data is None or b"\\u0000" in data:
         return to_jsonb(value, path=path, max_depth=max_depth)
     return value, data

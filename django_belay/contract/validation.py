@@ -10,6 +10,7 @@ from typing import Any, Final
 import orjson
 
 from django_belay.contract.job import JSON
+from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.lazy import is_lazy, resolve_lazy
 from django_belay.contract.money import Budget
@@ -67,8 +68,10 @@ def check_payload(payload: JSON, limits: Any, what: str = "payload") -> JSON:
 
     ``limits`` has ``max_depth`` and ``max_signal_bytes``.
     """
-    data = dump_jsonb(payload, path="payload", max_depth=limits.max_depth)
-    limit = limits.max_signal_bytes
+    limit, setting = limits.max_signal_bytes, 'BELAY["MAX_SIGNAL_BYTES"]'
+    _, data = to_bounded_jsonb(
+        payload, path="payload", max_depth=limits.max_depth, max_bytes=limit, setting=setting
+    )
     if len(data) > limit:
-        raise PayloadTooLarge(what, size=len(data), limit=limit, setting='BELAY["MAX_SIGNAL_BYTES"]')
+        raise PayloadTooLarge(what, size=len(data), limit=limit, setting=setting)
     return orjson.loads(data)

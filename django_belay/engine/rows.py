@@ -24,7 +24,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
-from django_belay.contract.json_size import INPUT_SETTING, to_input
+from django_belay.contract.json_size import INPUT_SETTING, to_bounded_jsonb
 from django_belay.contract.json_value import JsonRules, check_json, normalize_json
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.keys import CallKeys, Decode, with_former
@@ -268,7 +268,7 @@ class ChildRowBuilder:
             )
         if self._definition is not None:
             return self._definition.codec.encode_json((), arguments, path=path, **self._limits)
-        return to_input({**self._defaults, **arguments}, path=path, **self._limits)
+        return to_bounded_jsonb({**self._defaults, **arguments}, path=path, **self._limits)
 
 
 def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Never, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.json_size import to_input
+from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.pydantic_models import create_model, dump_model, load_model, members, model_fields
@@ -116,7 +116,7 @@ class InputCodec:
 
         Raises:
             InvalidInput: An argument is missing, unexpected, of the wrong type or cannot be stored.
-            PayloadTooLarge: The input is clearly over ``max_bytes``. See ``to_input()``.
+            PayloadTooLarge: The input is clearly over ``max_bytes``. See ``to_bounded_jsonb()``.
             ConfigurationError: An annotation is undefined or unsupported.
         """
         return self.encode_json(args, kwargs, path=path, max_depth=max_depth, max_bytes=max_bytes)[0]
@@ -137,7 +137,7 @@ class InputCodec:
             raise InvalidInput(
                 "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
             )
-        return to_input(members, path=path, max_depth=max_depth, max_bytes=max_bytes)
+        return to_bounded_jsonb(members, path=path, max_depth=max_depth, max_bytes=max_bytes)
 
     def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
         """Convert a stored, decrypted input to keyword arguments of the annotated types.

@@ -90,3 +90,9 @@ def test_call_replays_after_the_limit_is_lowered():
         drain(limit=1)
     drain(raise_failures=True)
     assert handle.result(timeout=0) == len(TEXT)
+
+
+def test_payload_is_rejected_before_it_is_serialized():
+    with pytest.raises(PayloadTooLarge, match="MAX_SIGNAL_BYTES") as raised:
+        store.enqueue().signal("go", TEXT)
+    assert raised.value.size == len(TEXT)  # Its JSON would have quotes.

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_belay.contract import json_size
-from django_belay.contract.json_size import to_input
+from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import to_jsonb
 from django_belay.exceptions import InvalidInput, PayloadTooLarge
 
@@ -34,11 +34,11 @@ def test_input_within_its_limit_is_treated_like_any_value(item, max_depth):
         expected = to_jsonb(value, **options)
     except InvalidInput:
         with pytest.raises(InvalidInput):
-            to_input(value, max_bytes=1, **options)
+            to_bounded_jsonb(value, max_bytes=1, **options)
         return
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_size, "_EXACT_BYTES", 0)
-        assert repr(to_input(value, max_bytes=len(expected[1]), **options)) == repr(expected)
+        assert repr(to_bounded_jsonb(value, max_bytes=len(expected[1]), **options)) == repr(expected)
 
 
 @pytest.mark.parametrize(
@@ -46,11 +46,11 @@ def test_input_within_its_limit_is_treated_like_any_value(item, max_depth):
 )
 def test_large_input_is_not_serialized(wrap):
     with pytest.raises(PayloadTooLarge, match="input is at least 5,000,0"):
-        to_input({"a": wrap("x" * 5_000_000)}, path="input", max_depth=32, max_bytes=100)
+        to_bounded_jsonb({"a": wrap("x" * 5_000_000)}, path="input", max_depth=32, max_bytes=100)
 
 
 def test_cycle_is_not_reported_as_too_large():
     parent = {}
     parent["children"] = [{"parent": parent} for _ in range(10)]
     with pytest.raises(InvalidInput, match="contains itself"):
-        to_input(parent, path="input", max_depth=32, max_bytes=100)
+        to_bounded_jsonb(parent, path="input", max_depth=32, max_bytes=100)
