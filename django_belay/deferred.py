@@ -4,7 +4,7 @@ Django calls a transaction's ``on_commit()`` callbacks in order, and skips the r
 
 1. Probes, which note the commit.
 2. ``JoiningDeferred`` writes.
-3. Other operations, among the project's callbacks in the order of the calls. Each has a fallback.
+3. Other operations, among the project's callbacks in the order of the calls. Those that follow one have a fallback.
 
 For example, after ``on_commit(send_mail); first.retry(); second.cancel()``, an error in ``send_mail()`` logs that the
 retry was skipped, cancels the second job, and then propagates.
@@ -172,7 +172,7 @@ def set_fallback(connection: Any, fallback: Callable[[], object]) -> None:
         except Exception:  # It must not replace the project's exception.
             logger.exception("Error in an operation after the transaction committed.")
 
-    enable = guard_last_callback(connection, fall_back, _has_priority) if _can_reorder(connection) else None
+    enable = guard_last_callback(connection, fall_back, _is_safe) if _can_reorder(connection) else None
     if enable is not None:
         connection.on_commit(Probe(enable))
         prioritize_last_callback(connection, is_probe)
@@ -184,7 +184,7 @@ def _can_reorder(connection: Any) -> bool:
 
 
 class Probe:
-    """A commit callback that belongs before the others, which may fail."""
+    """A commit callback that runs before the project's callbacks, so that their errors cannot skip it."""
 
     def __init__(self, callback: Callable[[], object]) -> None:
         self._callback = callback
@@ -216,6 +216,11 @@ class CommitProbe(Probe):
 
 def is_probe(callback: object) -> bool:
     return isinstance(callback, Probe)
+
+
+def _is_safe(callback: object) -> bool:
+    """Return whether a callback is ours and has none of the project's before it. It would otherwise be wrapped."""
+    return is_probe(callback) or isinstance(getattr(callback, "__self__", None), Deferred)
 
 
 def _has_priority(callback: object) -> bool:

@@ -162,15 +162,15 @@ class _Guarded:
 
 
 def guard_last_callback(
-    connection: Any, fallback: Callback, has_priority: Callable[[Callback], bool]
+    connection: Any, fallback: Callback, is_safe: Callable[[Callback], bool]
 ) -> Callback | None:
-    """Call ``fallback`` in place of the last ``on_commit()`` callback if an earlier one without priority raises.
+    """Call ``fallback`` in place of the last ``on_commit()`` callback if an earlier one raises.
 
-    Return the function that enables this, or ``None`` if there is no such callback. Call it at the commit, unless
-    a savepoint's rollback has discarded the last callback.
+    ``is_safe`` returns whether neither a callback nor any before it needs a guard. Return the function that enables
+    the fallback, or ``None`` if none is needed. Call it at the commit, unless a rollback has discarded the callback.
     """
     entries = connection.run_on_commit
-    if len(entries) <= 1 or has_priority(entries[-2][1]):
+    if len(entries) <= 1 or is_safe(entries[-2][1]):
         return None
     fallbacks: dict[object, Callback] = {}
     unguarded = []
@@ -179,7 +179,7 @@ def guard_last_callback(
         if isinstance(callback, _Guarded):  # So are those before it.
             fallbacks = callback.fallbacks
             break
-        if has_priority(callback):
+        if index < len(entries) - 1 and is_safe(callback):
             break
         if not is_robust:
             unguarded.append((index, savepoints, callback))

@@ -154,3 +154,16 @@ def test_rollback_frees_the_callbacks_at_once() -> None:
         jobs.echo.enqueue_on_commit(1)
         transaction.set_rollback(True)
     assert reference() is None
+
+
+@pytest.mark.postgres
+def test_only_actions_after_a_callback_need_a_fallback() -> None:
+    handles = [jobs.echo.enqueue(str(number)) for number in range(4)]
+    with pytest.raises(ConnectionError), transaction.atomic():  # noqa: PT012
+        for handle in handles[:2]:
+            handle.cancel()
+        assert len(transaction.get_connection().run_on_commit) == 2
+        transaction.on_commit(send_mail)
+        for handle in handles[2:]:
+            handle.cancel()
+    assert {handle.refresh().state for handle in handles} == {"cancelled"}
