@@ -5,6 +5,7 @@ from textwrap import dedent
 import pytest
 
 from tests.celery.test_bridge import QUICK_RECLAIM, both_storages, call, create, kill, skip_backoff, summary
+from tests.projects.test_forks import TELEMETRY
 
 STARTUP = """
     from contextvars import ContextVar
@@ -160,6 +161,15 @@ def test_replaced_task_process_keeps_inherited_files_and_delivers_its_logs(proje
     assert "QueueHandler" not in project.work(*options)
     assert project.notes() == ["init", "True", "exit"] * 2
     project.until(lambda: set(project.path.glob("made-*")) == before)
+
+
+def test_task_process_flushes_sentry_and_opentelemetry(project):
+    create(project, dedent(TELEMETRY) + "work = app.task(work)", "CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
+    call(project, "work.delay('a'); work.delay('b')")
+    project.work("--concurrency=1")
+    output = "".join(project.notes())
+    expected = {f"{kind}-{name}": 1 for kind in ("event", "span", "log", "metric") for name in "ab"}
+    assert {text: output.count(text) for text in expected} == expected
 
 
 @pytest.mark.parametrize("has_setup_receiver", [False, pytest.param(True, marks=pytest.mark.full)])

@@ -216,6 +216,19 @@ def test_queued_log_records_arrive_once(project, options, name):
     assert "QueueHandler" not in log
 
 
+def test_queued_log_records_are_handled_before_the_exit_handlers(project):
+    start = """
+        send, buffer = note, []
+        note = buffer.append
+        atexit.register(lambda: [send(text) for text in buffer])
+        listen(queue.Queue())
+        atexit.register(listener.stop)
+        audit.addHandler(handler)
+    """
+    run(project, dedent(LOGGING) + dedent(start), "--preload")
+    assert sorted(project.notes()) == ["a", "b", "c"]
+
+
 @pytest.mark.parametrize("has_other_thread", [False, pytest.param(True, marks=full)])
 def test_log_queue_without_a_listener_is_reported(project, has_other_thread):
     start = f"""

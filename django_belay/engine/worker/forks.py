@@ -1,14 +1,12 @@
-"""How a fork of the loaded project exits: it does not clean up what it inherited.
+"""What a fork of the loaded project cleans up and flushes when it exits.
 
-Suppose that the settings keep a certificate in a ``NamedTemporaryFile`` and remove a directory with ``atexit``.
-Other processes still need both when a fork exits. So the fork keeps every inherited object with a finalizer
-alive, and runs only the exit handlers that it registered. It does flush inherited files, log handlers and
-telemetry, because their buffers hold its own output.
+A fork never finalizes the objects that it inherited. If the settings keep a certificate in a ``NamedTemporaryFile``,
+for example, other processes still need it. A fork does flush inherited files, log handlers and telemetry, because
+their buffers hold its own output.
 
-``atexit`` runs the newest handler first, so a *boundary* handler, registered just before the fork, separates the
-two groups. Clearing the handlers in the fork would also discard those of ``os.register_at_fork()`` callbacks.
-
-The processes of native jobs are an exception for ``atexit``: see ``keep_inherited_handlers()``.
+The processes of native jobs run inherited ``atexit`` handlers, while other forks skip them. ``atexit`` runs the newest
+handler first, so a *boundary* handler, registered just before the fork, ends the process before the inherited ones.
+Clearing the handlers in the fork would also discard those of ``os.register_at_fork()`` callbacks.
 """
 
 from __future__ import annotations
@@ -55,7 +53,7 @@ def forking() -> Iterator[None]:
     parent_pid = os.getpid()
     if not _state.is_fork:
         gc.unfreeze()  # The project may have frozen its objects.
-    objects = internals.find_objects(_needs_care)
+    objects = internals.find_objects(_must_be_tracked)
     finalizers = {finalizer: finalizer.peek() for finalizer in internals.list_finalizers()}
     files = _state.files + [obj for obj in objects if type(obj) in _BUFFERED_FILES]
     providers = [obj for obj in objects if any(map(telemetry.is_provider_class, type(obj).__mro__))]
@@ -123,7 +121,8 @@ def clean_up(*, then: Callable[[], NoReturn]) -> NoReturn:
         )
         then()
 
-    _state.log_queues.detach()
+    # An exit handler may send what a log handler has buffered.
+    _call_each(_state.log_queues.flush, _state.log_queues.detach)
     if not _state.runs_inherited_handlers:
         _state.finish = finish
     run_exit_handlers()
@@ -151,7 +150,7 @@ def _at_boundary(parent_pid: int) -> None:
         _state.finish()
 
 
-def _needs_care(cls: type) -> bool:
+def _must_be_tracked(cls: type) -> bool:
     return "__del__" in vars(cls) or cls in LOG_QUEUE_CLASSES or telemetry.is_provider_class(cls)
 
 

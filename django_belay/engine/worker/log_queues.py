@@ -26,6 +26,7 @@ class LogQueues:
 
     def __init__(self) -> None:
         self._inherited: list[Any] = []
+        self._relays: list[QueueListener] = []
         self._has_warned = False
 
     def inherit(self, objects: list[Any]) -> None:
@@ -34,9 +35,17 @@ class LogQueues:
     def resume(self) -> None:
         """Replace the lost threads. Call this after the project has had the chance to do so itself."""
         handlers, listeners = self._find()
-        _start_relays(handlers, listeners)
+        self._relays = _start_relays(handlers, listeners)
         if threading.active_count() == 1 and any(map(_needs_listener, handlers)):
             self._warn()
+
+    def flush(self) -> None:
+        """Wait for the records that have been queued so far, and keep handling later ones."""
+        running = list(filter(_is_running, self._relays))
+        _stop(running)
+        self._relays = [QueueListener(relay.queue, *relay.handlers) for relay in running]
+        for relay in self._relays:
+            relay.start()
 
     def detach(self) -> None:
         """Keep ``listener.stop()`` in this process from stopping the parent's listener through a shared queue."""
@@ -48,10 +57,7 @@ class LogQueues:
         """Wait until the records of this process have been handled."""
         handlers, listeners = self._find()
         running = [*filter(_is_running, listeners), *_start_relays(handlers, listeners)]
-        for listener in running:
-            request_listener_stop(listener)
-        for thread in filter(None, map(get_listener_thread, running)):
-            thread.join()
+        _stop(running)
         unread = [one.queue for one in handlers if _needs_listener(one) and not _is_read(one, running)]
         if any(map(_take_own_records, unread)):
             self._warn()
@@ -71,6 +77,13 @@ class LogQueues:
                 "Start a logging.handlers.QueueListener for it on import, or create a new queue and thread in "
                 "each fork with os.register_at_fork(after_in_child=...).\n"
             )
+
+
+def _stop(listeners: list[QueueListener]) -> None:
+    for listener in listeners:
+        request_listener_stop(listener)
+    for thread in filter(None, map(get_listener_thread, listeners)):
+        thread.join()
 
 
 def _start_relays(handlers: list[QueueHandler], listeners: list[Any]) -> list[QueueListener]:
