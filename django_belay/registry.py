@@ -178,15 +178,14 @@ class Registry:
         if kind not in self._by_kind:
             kind = kind.removeprefix(CLEANUP)
         if kind not in self._by_kind:
+            if self.discover is not None:
+                self.discover()
             self.load()
         return self._by_kind.get(kind)
 
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
         definition = self.find(kind)
-        if definition is None and self.discover is not None:
-            self.discover()
-            definition = self.find(kind)
         if definition is None:
             raise UnknownKind(self._unknown_kind_message(kind))
         return definition

@@ -20,7 +20,9 @@ APPS = """
         def ready(self):
             from django_belay import client, queues, schedules
             from django_belay.models import Job
+            from django_belay.registry import registry
 
+            assert registry.find("shop.tidy")
             Job.objects.count()
             schedules.put("tidy", "@yearly", "shop.tidy")
             queues.put("default", limit=2)
