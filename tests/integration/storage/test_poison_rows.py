@@ -195,9 +195,9 @@ def test_admin_action_on_all_jobs_reaches_a_valid_job(all_poisons: list[int], ad
     assert valid.refresh().state == "cancelled"
 
 
-@pytest.mark.parametrize("poison", ["step costs overflow", "step costs underflow"], indirect=True)
-def test_overview_sums_costs_beyond_bigint(poison: Plant, admin_client: Client) -> None:
-    poison()
+@pytest.mark.parametrize("name", ["step costs overflow", "step costs underflow"])
+def test_overview_sums_costs_beyond_bigint(name: str, admin_client: Client) -> None:
+    POISONS[name]()
     page = admin_client.get(reverse("admin:belay_overview")).content.decode()
     assert "Last hour" in page
     assert "9,223,372,036,854.78" in page
