@@ -68,8 +68,8 @@ PLACES = {
     Place.STEP: ("Steps", "Names in `belay_steps`. Erasing a job replaces their values."),
     Place.SIGNAL: (
         "Signals",
-        "Names in `belay_signals`. Those that are kept while their job exists are deleted with it. No other is pruned until\n"
-        "`SIGNAL_TTL` after it was last written. Erasing a job deletes the signals in its scope, and a fork copies none.",
+        "Names in `belay_signals`. Those marked *Its job exists* are deleted with the job. The others are kept for at least\n"
+        "`SIGNAL_TTL` after their last write. Erasing a job deletes the signals in its scope, and a fork copies none.",
     ),
     Place.SCOPE: ("Signal scopes", "Scopes in `belay_signals` that hold other data."),
     Place.META: ("Meta keys", "Keys in a job's `meta`. Erasing a job replaces its whole `meta`."),

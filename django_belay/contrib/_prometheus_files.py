@@ -27,6 +27,7 @@ def reuse_metric_files() -> None:
     name = _ProcessName(directory)
     os.register_at_fork(after_in_child=name.forget)
     atexit.register(name.remove_gauges)
+    # A Celery task's process skips inherited exit handlers.
     os.register_at_fork(after_in_child=lambda: atexit.register(name.remove_gauges))
     rename_process(values.ValueClass, name.get)  # A fork inherits metrics.
     values.ValueClass = values.MultiProcessValue(name.get)  # type: ignore[no-untyped-call]

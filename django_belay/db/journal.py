@@ -296,7 +296,7 @@ def index_path(configured: Path) -> Path:
 def _shared_store() -> StoreClient:
     """Return the store that all threads of this process share."""
     if not _stores:  # If threads race to create it, they all use the first, and the others never connect.
-        _stores.append(StoreClient(journal_connection.GuardStartup(_choose_policy, _options())))
+        _stores.append(StoreClient(journal_connection.DuringSetup(_choose_policy, _options())))
     return _stores[0]
 
 

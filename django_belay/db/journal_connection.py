@@ -338,8 +338,8 @@ class OpenPerCall:
             )
 
 
-class GuardStartup:
-    """Adds to a policy the handling of calls during ``django.setup()``, which every owner and command repeats.
+class DuringSetup:
+    """Wraps a policy to handle calls made during ``django.setup()``, which every owner and command repeats.
 
     An owner process starts to serve at its first call, instead of waiting for itself. No call leaves a connection
     open, because an owner that has one neither times out nor releases the store for ``belay_journal``.

@@ -8,7 +8,7 @@ Policy              Used by                               If there is no owner
 ==================  ====================================  ===================================================
 ``WaitForOwner``    Workers and application code          Starts an owner process if it may, and waits.
 ``OpenPerCall``     Code that cannot start a process      Opens the store for the duration of the call.
-``GuardStartup``    Code in ``AppConfig.ready()``         In an owner process, starts to serve early.
+``DuringSetup``     Code in ``AppConfig.ready()``         In an owner process, starts to serve early.
 ``TakeOver``        Supervisors                           Becomes the owner.
 ``ReadIndex``       Web requests                          Reads jobs from the inspection index and the outbox.
 ``UseTemporary``    Tests                                 Never needs one. The test has its own store.

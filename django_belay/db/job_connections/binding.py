@@ -69,7 +69,7 @@ class Binding:
         self._ensure_connection()
 
     def _close_if_lost(self, previous: Run | None) -> None:
-        """Close a connection that no longer works and that no job releases, unless it is in a transaction.
+        """Close a broken connection in a thread that outlives its jobs, unless it is in a transaction.
 
         Under ``asyncio.run()``, for example, the queries of all jobs run in one thread of asgiref. A working
         connection stays open, because another job may be reading from one of its cursors.

@@ -341,7 +341,7 @@ class Outbox:
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
         no other process is opening the store.
         """
-        if is_setting_up():  # Like GuardStartup, leave no connection open.
+        if is_setting_up():  # Like DuringSetup, leave no connection open.
             with closing(journal_connection.running_owner(self._options)) as owner:
                 return self._call_owner(call, owner)
         return self._call_owner(call, self.running_owner)

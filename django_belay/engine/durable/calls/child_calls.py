@@ -38,9 +38,8 @@ class ChildCall:
         self._too_large: PayloadTooLarge | None = None
         try:
             self._input = encode(max_bytes=options.max_input_bytes)
-        except (
-            PayloadTooLarge
-        ) as error:  # The call still takes a name, as it does when it is just over the limit.
+        except PayloadTooLarge as error:
+            # The call still takes a name, as it does when it is just over the limit.
             self._too_large = error
         self._name = self._take_name()
         if self._too_large and CALLED + attempt.calls.qualify(self._name) in attempt.calls.history.steps:

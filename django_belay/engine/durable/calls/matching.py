@@ -168,9 +168,8 @@ class Calls:
     def stop(self) -> BaseException | None:
         """The suspension or error that ends the run, even if the job's code catches it.
 
-        The first reason normally stays, because later ones come from code that it is unwinding. A reason that
-        must not be hidden replaces it: an unreadable history, a divergence, a refused timeout, a mismatch other
-        than that of a step's own record, or the parking for which the run has recorded its waits.
+        ``request_stop()`` keeps the first reason, because later ones come from unwinding. ``replace_stop()`` is for
+        errors that must not be hidden, such as a divergence or an unreadable history, and for the final park.
         ``close()`` turns any reason into ``LeaseLost``.
         """
         return self._stop

@@ -66,8 +66,8 @@ class CallSequence:
         tasks: The paths of the tasks that the sequence has created.
         handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
         is_legacy: Whether the run's history was started under version 1 of the rules.
-        numbers_tasks: Whether a loop that tracks tasks numbers those of the run. If not, each is named after its
-            first call, as in a loop that the job has started.
+        numbers_tasks: Whether asyncio tasks are numbered when they are created. Otherwise each is named after
+            its first durable call.
         live_sequences: The sequences of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
         unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.

@@ -165,10 +165,8 @@ class _Encoder:
         if value is owner:
             return ["self", None]
         if cls is list and len(value) == 1 and value[0] is owner:
-            return [
-                "list",
-                [["self", None]],
-            ]  # Not a cycle, although an outer ValidationError has the same list.
+            # Not a cycle, although an outer ValidationError has the same list.
+            return ["list", [["self", None]]]
         if len(parents) > _MAX_DEPTH or any(value is parent for parent in parents):
             return None
         if issubclass(cls, Exception):

@@ -1,4 +1,4 @@
-"""What the validation errors of Django, Pydantic and Django REST framework need beyond their plain attributes.
+"""Store and restore the validation errors of Django, Pydantic and Django REST framework.
 
 Django formats ``message % params`` each time that a message is read. Either may be more than plain data, such as a
 lazy plural or a model instance, so the resulting text is stored too. REST framework keeps its codes on a subclass of
