@@ -38,10 +38,8 @@ ON_BOTH_BACKENDS = (
     f"{API}test_continued_jobs.py::test_parent_gets_one_outcome_per_child",
     f"{API}test_cron.py::test_unknown_kind_in_a_row_with_our_marker_fires",
     f"{API}test_debounce.py",
-    f"{API}test_divergences.py",
     f"{API}test_failing_callbacks.py",
     f"{API}test_forks.py",
-    f"{API}test_generated_changes.py",
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",
     f"{API}test_recovery_model.py",
@@ -55,17 +53,16 @@ ON_BOTH_BACKENDS = (
 )
 
 #: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
-PROCESS_FIXTURES = {"browser", "example", "project", "ready", "shared_site", "start_worker"}
+PROCESS_FIXTURES = {"browser", "example", "project", "ready", "start_worker"}
 PROCESS_PATHS = (
     "tests/crash/test_idle_owner.py",
     "tests/crash/test_kill.py",
     "tests/crash/test_owner",
     "tests/crash/test_two_projects.py",
     "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written",
+    "tests/integration/testing/test_embedded_postgres.py",
     "tests/platforms/",
-    "tests/projects/test_calls_in_ready.py",
-    "tests/projects/test_outbox.py",
-    "tests/projects/test_pages_without_owner.py",
+    "tests/projects/test_",
 )
 MAX_DEFAULT_PROCESS_TESTS = 60
 DEFAULT_PROCESS_TESTS = [

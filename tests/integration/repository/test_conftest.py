@@ -52,6 +52,7 @@ def collect(*arguments):
     return [line for line in result.stdout.splitlines() if "::" in line]
 
 
+@pytest.mark.full
 def test_quick_slow_and_process_suites_partition_the_tests():
     paths = ["tests/behaviour/storage/test_events.py", "tests/compat/test_mixed_versions.py"]
     collected = []
