@@ -4,7 +4,8 @@ Django calls a transaction's ``on_commit()`` callbacks in order, and skips the r
 
 1. Probes, which note the commit.
 2. ``JoiningDeferred`` writes.
-3. Other operations, among the project's callbacks in the order of the calls. Those that follow one have a fallback.
+3. Other operations, among the project's callbacks in the order of the calls.
+   An operation that follows one of the project's callbacks has a fallback.
 
 For example, after ``on_commit(send_mail); first.retry(); second.cancel()``, an error in ``send_mail()`` logs that the
 retry was skipped, cancels the second job, and then propagates.
@@ -219,8 +220,9 @@ def is_probe(callback: object) -> bool:
 
 
 def _is_safe(callback: object) -> bool:
-    """Return whether a callback is ours and has none of the project's before it. It would otherwise be wrapped."""
-    return is_probe(callback) or isinstance(getattr(callback, "__self__", None), Deferred)
+    """Return whether a callback is a probe or an unwrapped operation, which follows none of the project's."""
+    owner = getattr(callback, "__self__", None)
+    return is_probe(callback) or (isinstance(owner, Deferred) and callback == owner.run)
 
 
 def _has_priority(callback: object) -> bool:

@@ -155,7 +155,9 @@ class Registry:
         self.extensions: list[Extension] = []
 
     def load(self) -> None:
-        """Register the extensions' tasks. This is delayed because web processes rarely need them all."""
+        """Register any undiscovered jobs, and the extensions' tasks, which web processes rarely need."""
+        if self.discover is not None:
+            self.discover()
         for extension in self.extensions:
             extension.load()
 
@@ -178,8 +180,6 @@ class Registry:
         if kind not in self._by_kind:
             kind = kind.removeprefix(CLEANUP)
         if kind not in self._by_kind:
-            if self.discover is not None:
-                self.discover()
             self.load()
         return self._by_kind.get(kind)
 

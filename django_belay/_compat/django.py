@@ -166,7 +166,7 @@ def guard_last_callback(
 ) -> Callback | None:
     """Call ``fallback`` in place of the last ``on_commit()`` callback if an earlier one raises.
 
-    ``is_safe`` returns whether neither a callback nor any before it needs a guard. Return the function that enables
+    The backward search stops at a callback for which ``is_safe`` is true. Return the function that enables
     the fallback, or ``None`` if none is needed. Call it at the commit, unless a rollback has discarded the callback.
     """
     entries = connection.run_on_commit

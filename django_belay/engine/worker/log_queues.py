@@ -11,14 +11,35 @@ import logging
 import os
 import sys
 import threading
+from contextlib import suppress
 from logging.handlers import QueueHandler, QueueListener
-from queue import Queue, SimpleQueue
+from queue import Full, Queue, SimpleQueue
 from typing import Any, Final
 
 from django_belay._compat.cpython import list_loggers
 from django_belay._compat.forks import find_objects, get_listener_thread, request_listener_stop
 
 LOG_QUEUE_CLASSES: Final = (QueueHandler, QueueListener)
+#: A slow or blocked log handler must leave time for the exit handlers.
+_FLUSH_TIMEOUT_S: Final = 2.0
+
+
+class _Relay(QueueListener):
+    """Passes records to an inherited listener, which has ``handle()`` like a handler."""
+
+    queue: Queue[Any]
+
+    def handle(self, record: logging.LogRecord | threading.Event) -> None:
+        if isinstance(record, threading.Event):
+            record.set()
+        else:
+            super().handle(record)
+
+    def flush(self) -> None:
+        reached = threading.Event()
+        with suppress(Full):
+            self.queue.put(reached, timeout=_FLUSH_TIMEOUT_S)
+            reached.wait(_FLUSH_TIMEOUT_S)
 
 
 class LogQueues:
@@ -26,7 +47,7 @@ class LogQueues:
 
     def __init__(self) -> None:
         self._inherited: list[Any] = []
-        self._relays: list[QueueListener] = []
+        self._relays: list[_Relay] = []
         self._has_warned = False
 
     def inherit(self, objects: list[Any]) -> None:
@@ -40,12 +61,9 @@ class LogQueues:
             self._warn()
 
     def flush(self) -> None:
-        """Wait for the records that have been queued so far, and keep handling later ones."""
-        running = list(filter(_is_running, self._relays))
-        _stop(running)
-        self._relays = [QueueListener(relay.queue, *relay.handlers) for relay in running]
-        for relay in self._relays:
-            relay.start()
+        """Wait a limited time for the records that have been queued so far."""
+        for relay in filter(_is_running, self._relays):
+            relay.flush()
 
     def detach(self) -> None:
         """Keep ``listener.stop()`` in this process from stopping the parent's listener through a shared queue."""
@@ -57,7 +75,10 @@ class LogQueues:
         """Wait until the records of this process have been handled."""
         handlers, listeners = self._find()
         running = [*filter(_is_running, listeners), *_start_relays(handlers, listeners)]
-        _stop(running)
+        for listener in running:
+            request_listener_stop(listener)
+        for thread in filter(None, map(get_listener_thread, running)):
+            thread.join()
         unread = [one.queue for one in handlers if _needs_listener(one) and not _is_read(one, running)]
         if any(map(_take_own_records, unread)):
             self._warn()
@@ -79,21 +100,14 @@ class LogQueues:
             )
 
 
-def _stop(listeners: list[QueueListener]) -> None:
-    for listener in listeners:
-        request_listener_stop(listener)
-    for thread in filter(None, map(get_listener_thread, listeners)):
-        thread.join()
-
-
-def _start_relays(handlers: list[QueueHandler], listeners: list[Any]) -> list[QueueListener]:
+def _start_relays(handlers: list[QueueHandler], listeners: list[Any]) -> list[_Relay]:
     running = list(filter(_is_running, listeners))
     relays = []
     for listener in listeners:
         unread = [one for one in handlers if one.queue is listener.queue and not _is_read(one, running)]
         if unread and get_listener_thread(listener) is not None:
             queue: Queue[Any] = Queue(getattr(listener.queue, "maxsize", 0))
-            relay = QueueListener(queue, listener)  # Like a handler, a listener has handle().
+            relay = _Relay(queue, listener)
             for handler in unread:
                 handler.queue = queue
             relay.start()
