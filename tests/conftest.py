@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, Phase, settings
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
-from tests.selection import add_markers, is_slow_module, needs_postgres, runs_without_full
+from tests.selection import LONGEST_TEST, add_markers, is_slow_module, needs_postgres, runs_without_full
 
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
@@ -102,6 +102,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         random.Random(config.getoption("--shuffle")).shuffle(selected)
         selected.sort(key=lambda item: item.path)
     items[:] = selected
+
+
+@pytest.hookimpl(tryfirst=True)  # after pytest-django has ordered the tests, and before xdist reports them
+def pytest_collection_finish(session: pytest.Session) -> None:
+    session.items.sort(key=lambda item: item.nodeid != LONGEST_TEST)
 
 
 @pytest.hookimpl(wrapper=True)

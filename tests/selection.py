@@ -30,8 +30,10 @@ STORE_MARKERS = {
     "tests/": {"remote": "slow", "recovering": "full"},
 }
 
-#: Without --full, the API's tests run only on the journal, which is faster, and other tests only on PostgreSQL.
 API = "tests/integration/api/"
+#: Without --full, these tests run only on the journal, which is faster, and the others only on PostgreSQL.
+ON_JOURNAL = (API, "tests/integration/contrib/test_pydantic_ai.py")
+#: The exceptions to both rules.
 ON_BOTH_BACKENDS = (
     *QUICK_MODULES,
     f"{API}test_compensations.py",
@@ -52,6 +54,8 @@ ON_BOTH_BACKENDS = (
     "tests/integration/worker/test_order_of_commits.py",
 )
 
+#: It starts first, so that the other tests run beside it.
+LONGEST_TEST = "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written"
 #: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
 PROCESS_FIXTURES = {"browser", "example", "project", "ready", "start_worker"}
 PROCESS_PATHS = (
@@ -59,7 +63,7 @@ PROCESS_PATHS = (
     "tests/crash/test_kill.py",
     "tests/crash/test_owner",
     "tests/crash/test_two_projects.py",
-    "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written",
+    LONGEST_TEST,
     "tests/integration/testing/test_embedded_postgres.py",
     "tests/platforms/",
     "tests/projects/test_",
@@ -101,6 +105,6 @@ def runs_without_full(item: pytest.Function, backend: str) -> bool:
         return False
     if item.nodeid.startswith(ON_BOTH_BACKENDS):
         return True
-    if item.nodeid.startswith(API) and not needs_postgres(item):
+    if item.nodeid.startswith(ON_JOURNAL) and not needs_postgres(item):
         return backend == "journal"
     return backend == "postgres"

@@ -393,7 +393,7 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     [
         pytest.param("postgres", "crash", marks=pytest.mark.full),
         ("journal", "crash"),
-        ("journal", "cancel"),
+        pytest.param("journal", "cancel", marks=pytest.mark.full),
         ("journal", "crash and cancel"),
     ],
 )
