@@ -237,7 +237,7 @@ class ChildRowBuilder:
     """
 
     def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
-        self._limits = {"max_depth": options.max_depth, "max_bytes": options.max_input_bytes}
+        self._limits: dict[str, Any] = {"max_depth": options.max_depth, "max_bytes": options.max_input_bytes}
         self.kind, self._definition, job_options = resolve_child(job, registry)
         if job_options.unique or job_options.debounce:  # The spawn needs the row's unique key.
             option = "unique" if job_options.unique else "debounce"
