@@ -10,7 +10,7 @@ import math
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -33,6 +33,7 @@ from django_belay.conf._celery import (
 )
 from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.contract import queue_opts
+from django_belay.contract.admission import Limits
 from django_belay.contract.notification import PokePolicy
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import (
@@ -317,7 +318,7 @@ def _read_journal(storage: Section) -> JournalOptions:
     )
 
 
-QUEUE_KEYS = (*queue_opts.KEYS, "notify", "paused")
+QUEUE_KEYS = (*queue_opts.KEYS, *queue_opts.SETTINGS_KEYS, "notify", "paused")
 DEFAULT_LIMIT = (10, 10)
 
 
@@ -363,10 +364,22 @@ def _read_queue(options: Section) -> QueueOptions:
     return QueueOptions(
         limit=maximum,
         min_limit=minimum if minimum < maximum else None,
-        limits=opts.limits,
+        limits=_read_partition_options(options, opts.limits),
         notify=options.choice("notify", "auto", NOTIFY_MODES) if "notify" in options.values else None,
         paused=options.flag("paused", False),
     )
+
+
+def _read_partition_options(options: Section, limits: Limits) -> Limits:
+    """Return a queue's limits with ``total_limit`` and ``fair`` added."""
+    fair, total_limit = options.flag("fair", False), options.integer("total_limit", None)
+    if options.values.get("partition") is None:
+        message = "requires a 'partition'"
+        if fair:
+            options.reject("fair", message, "Name the key that takes turns, such as ('input', 'tenant').")
+        if total_limit is not None:
+            options.reject("total_limit", message, "To limit a queue without one, use 'global_limit'.")
+    return limits if limits.partition is None else replace(limits, total_limit=total_limit, fair=fair)
 
 
 MISSING_KIND = "?"  # Replaces a schedule's missing kind, which is reported as an error.

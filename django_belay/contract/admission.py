@@ -59,12 +59,26 @@ class Limits:
     """The limits on a queue that apply across all workers.
 
     With a partition, ``global_limit`` applies to each partition key instead of the whole queue, and defaults
-    to the claiming worker's local limit.
+    to the claiming worker's local limit. Two options of a partition are outside the contract: ``total_limit``
+    caps all keys together, and with ``fair`` the keys take turns and have no default cap.
     """
 
     global_limit: int | None = None
     rate: Rate | None = None
     partition: Partition | None = None
+    total_limit: int | None = None
+    fair: bool = False
+
+    @property
+    def queue_limit(self) -> int | None:
+        """The most jobs that may run in the whole queue."""
+        return self.global_limit if self.partition is None else self.total_limit
+
+    def get_key_limit(self, local_limit: int) -> int:
+        """Return the most jobs that may run with one partition key."""
+        if self.global_limit is not None:
+            return self.global_limit
+        return MAX_COUNT if self.fair else local_limit
 
     @property
     def is_limited(self) -> bool:

@@ -16,6 +16,8 @@ from django_belay.contract.job import JSON
 
 #: The only keys that may be stored. The Elixir SDK stops syncing its queues if it finds an unknown key.
 KEYS: Final = ("limit", "global_limit", "rate", "partition")
+#: The options of a partition that only the settings can give.
+SETTINGS_KEYS: Final = ("total_limit", "fair")
 BOUND_KEYS: Final = ("min", "max")
 RATE_FLAGS: Final = ("strict", "per_key")
 RATE_KEYS: Final = ("allowed", "period", "resource", "estimate", *RATE_FLAGS)
@@ -57,7 +59,8 @@ class QueueOpts:
             rate = replace(rate, strict=True, per_key=rate.per_key or defaults.rate.per_key)
         return QueueOpts(
             limit=base.limit if self.limit is None else self.limit,
-            limits=Limits(
+            limits=replace(
+                defaults,
                 global_limit=defaults.global_limit if own.global_limit is None else own.global_limit,
                 rate=rate,
                 partition=own.partition or defaults.partition,
@@ -74,7 +77,10 @@ def parse(opts: object) -> tuple[QueueOpts, list[OptionProblem]]:
     if not isinstance(opts, Mapping):
         reader.report((), f"must be a dictionary, got {_short_repr(opts)}", 'For example: {"limit": 10}.')
         return QueueOpts(), reader.findings
-    reader.check_keys((), opts, KEYS)
+    reader.check_keys((), [key for key in opts if key not in SETTINGS_KEYS], KEYS)
+    for key in SETTINGS_KEYS:
+        if key in opts:
+            reader.report((key,), "cannot be set at run time", "Set it in BELAY['QUEUES'].")
     parsed = QueueOpts(
         limit=reader.limit(opts.get("limit")),
         limits=Limits(
@@ -167,8 +173,8 @@ class _Reader:
     def report(self, path: tuple[str, ...], message: str, hint: str) -> None:
         self.findings.append(OptionProblem(path=path, message=message, hint=hint))
 
-    def check_keys(self, path: tuple[str, ...], values: Mapping[str, Any], known: Collection[str]) -> None:
-        for key in values:
+    def check_keys(self, path: tuple[str, ...], keys: Collection[str], known: Collection[str]) -> None:
+        for key in keys:
             if key not in known:
                 self.report(
                     (*path, str(key)), "is not a valid option", f"Valid options are: {', '.join(known)}."

@@ -204,8 +204,8 @@ def count_free_slots(workers: Sequence[Worker], queues: Sequence[QueueMetrics]) 
                 key, room = worker.node.incarnation, worker.limits.get(name, 0) - worker.running.get(name, 0)
                 rooms[key] = max(min(room, worker.unused - free[key]), 0)
         count = sum(rooms.values())
-        if limits.global_limit is not None and limits.partition is None:
-            count = min(count, limits.global_limit - queue.stats.running)
+        if limits.queue_limit is not None:
+            count = min(count, limits.queue_limit - queue.stats.running)
         if (rate := limits.rate) is not None and not limits.has_key_rates:
             bucket, cost = rate.bucket(name), max(rate.estimate, 1)
             count = min(count, (rate.allowed - max(queue.rate_spent, 0) - units[bucket]) // cost)

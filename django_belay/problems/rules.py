@@ -279,7 +279,7 @@ def _queue_link(queue: QueueMetrics) -> Link:
 
 def _explain_backlog(queue: QueueMetrics) -> str:
     limits, running = queue.info.effective.limits, queue.stats.running
-    if limits.global_limit is not None and limits.partition is None and running >= limits.global_limit:
+    if limits.queue_limit is not None and running >= limits.queue_limit:
         return _(
             "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
             "has been reached."

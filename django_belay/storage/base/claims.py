@@ -41,7 +41,8 @@ class Demand:
 class LimitedDemand:
     """A demand on a queue with limits.
 
-    In a partitioned queue without ``global_limit``, ``local_limit`` caps the running jobs per key.
+    In a partitioned queue without ``global_limit``, ``local_limit`` caps the running jobs per key, unless the
+    queue is fair.
     """
 
     demand: Demand

@@ -8,7 +8,10 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import cached_property
 from typing import Any
+
+import orjson
 
 from django_belay.contract.admission import Limits, window_overlap, window_start
 from django_belay.contract.job import Job
@@ -23,6 +26,7 @@ from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import Params, Reply, Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
+from django_belay.storage.postgres.turns import Turns
 
 # A partitioned claim first ranks WIDTH_FACTOR times as many jobs as it wants. If too few of them can run, it
 # goes on with WIDTH_GROWTH times as many, up to MAX_WIDTH.
@@ -37,6 +41,10 @@ MAX_WAIT_MS = 1_000
 
 
 class ClaimMixin(BookmarkMixin):
+    @cached_property
+    def _turns(self) -> defaultdict[str, Turns]:
+        return defaultdict(Turns)
+
     def ack_and_claim(
         self,
         acks: Sequence[Ack],
@@ -49,7 +57,9 @@ class ClaimMixin(BookmarkMixin):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         bookmarks: Mapping[str, Bookmark] = defaultdict(Bookmark) if from_start else self._bookmarks
-        return _claim(self.session, bookmarks, acks, round_, demands, limited, limited_demand, now)
+        return _claim(
+            self.session, bookmarks, self._turns, acks, round_, demands, limited, limited_demand, now
+        )
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)
@@ -72,6 +82,7 @@ def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms:
 def _claim(
     session: Session,
     bookmarks: Mapping[str, Bookmark],
+    turns: Mapping[str, Turns],
     acks: Sequence[Ack],
     round_: ClaimRound,
     demands: Sequence[Demand],
@@ -87,7 +98,7 @@ def _claim(
     takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
     claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_begin(bookmarks, takes, now)}
     check = {"limited": list(limited), "now": now, **_begin(bookmarks, limited, now)} if limited else None
-    locked = limited_demand and _LimitedClaim(session, bookmarks, limited_demand, lease)
+    locked = limited_demand and _LimitedClaim(session, bookmarks, turns, limited_demand, lease)
 
     def operation(transaction: Transaction) -> list[Reply]:
         if locked:
@@ -142,7 +153,12 @@ class _LimitedClaim:
     """A claim from one queue with limits, under its lock."""
 
     def __init__(
-        self, session: Session, bookmarks: Mapping[str, Bookmark], wanted: LimitedDemand, lease: Params
+        self,
+        session: Session,
+        bookmarks: Mapping[str, Bookmark],
+        turns: Mapping[str, Turns],
+        wanted: LimitedDemand,
+        lease: Params,
     ) -> None:
         self._session, self._limits, self._now = session, wanted.limits, lease["now"]
         self._queue = wanted.demand.queue
@@ -153,6 +169,10 @@ class _LimitedClaim:
         self._take = wanted.demand.take
         self._width = max(self._take, 1) * WIDTH_FACTOR
         self._params = {**lease, **_limit_params(wanted, self._now)}
+        self._turns = turns[self._queue] if wanted.limits.fair else None
+        self._search: Reply = list  # The search for the next keys in the last try.
+        if self._turns:
+            self._turns.check_index(session, self._params)
 
     def lock(self, transaction: Transaction) -> None:
         # Inside a caller's transaction, the lock timeout would remain in effect after this call.
@@ -168,6 +188,10 @@ class _LimitedClaim:
         if self._bookmark.passed:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
             self._throttled = transaction.send(name, params)
+        if self._turns:
+            self._search = self._turns.search(transaction, params)
+            name = "claim_fair_sliced" if is_strict else "claim_fair"
+            return transaction.send(name, params | self._turns.get_params())
         return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
 
     def finish(self, rows: Rows) -> list[Job]:
@@ -205,21 +229,21 @@ class _LimitedClaim:
             return False
         if not admitted:
             return False
-        has_more, priorities, ready_ats, ids, passed = scan
+        has_more, priorities, ready_ats, ids, passed = scan[:5]
         self._bookmark.passed = list(set(passed).union(*(keys for row in self._throttled() for keys in row)))
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
+        if self._turns:
+            self._turns.advance(self._search, orjson.loads(scan[5] or "[]"), {job.id for job in claimed})
+            if not has_more and not self._bookmark.passed:
+                self._turns.restart()
         if is_blocked := bool(has_more and len(claimed) < admitted):
             self._bookmark.add_cost(ROUND_TRIP_COST + self._width * ROW_COST)
         return is_blocked
 
     def _skip_passed_keys(self) -> None:
         """Move the marks past the whole backlog of the passed keys, if the queue has an index of its keys."""
-        assert self._limits.partition is not None
-        params = {
-            "index": index_name(self._queue, self._limits.partition),
-            "passed": list(self._bookmark.passed),
-        }
+        params = {"passed": list(self._bookmark.passed)}
         name = "skip_passed_per_key" if self._limits.has_key_rates else "skip_passed"
         rows = self._session.run(name, self._params | params)
         self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, *_ in rows})
@@ -231,7 +255,7 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
     """Return the parameters of ``_admit.sql`` or its sliced variant, and those that describe a partition."""
     queue, limits = wanted.demand.queue, wanted.limits
     params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
-    params |= {"queue": queue, "global_limit": limits.global_limit}
+    params |= {"queue": queue, "global_limit": limits.queue_limit}
     if rate := limits.rate:
         window = window_start(now, rate.period_s)
         params |= {"bucket": rate.bucket(queue), "window": window, "previous": window - rate.period_s}
@@ -248,8 +272,8 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
         params["first_window"], params["last_window"] = slices.window_range
         params["is_per_key"] = limits.has_key_rates
     if partition := limits.partition:
-        per_key = wanted.local_limit if limits.global_limit is None else limits.global_limit
-        params |= {"field": partition.column, "key": partition.key, "per_key": per_key, "global_limit": None}
+        params |= {"field": partition.column, "key": partition.key, "index": index_name(queue, partition)}
+        params["per_key"] = limits.get_key_limit(wanted.local_limit)
     return params
 
 

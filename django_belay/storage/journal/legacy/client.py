@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 
@@ -46,7 +47,18 @@ class OlderOwnerFallbacks(JournalOperations):
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
-        if (rate := limits.rate) is None or not rate.strict:
+        rate = limits.rate
+        if limits.fair or limits.total_limit is not None:
+            wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
+            strict, per_key = (rate.strict, rate.per_key) if rate else (False, False)
+            try:
+                return self.claim_shared(round_, wanted, strict=strict, per_key=per_key, now=now)
+            except UnknownOperation as error:
+                if limits.total_limit is not None:  # The queue waits, because the owner would exceed it.
+                    raise Contended(str(error)) from error
+            _warn_of_unfair_owner(demand.queue)
+            limits, local_limit = replace(limits, fair=False), limits.get_key_limit(local_limit)
+        if rate is None or not rate.strict:
             return super().claim_limited(
                 round_, demand=demand, limits=limits, local_limit=local_limit, now=now
             )
@@ -127,6 +139,16 @@ class OlderOwnerFallbacks(JournalOperations):
             if self.find_signal([scope], name, newer_than=sent_at) is not None:
                 name = ""  # No signal has this name, so only the step is recorded.
             return super().clear_signal_in_run(lease, scope, name, step=step, now=now)
+
+
+@cache
+def _warn_of_unfair_owner(queue: str) -> None:
+    get_logger("django_belay.journal").warning(
+        "The journal's owner runs an earlier release, so the keys of queue %r do not take turns. "
+        "Restart the owner.",
+        queue,
+        extra={"belay_queue": queue},
+    )
 
 
 @cache

@@ -188,9 +188,9 @@ class ClaimOperations(Operations):
     ) -> list[Job]:
         take, rate, partition = demand.take, limits.rate, limits.partition
         get_room = _build_rate_admission(txn, demand, rate)
-        if limits.global_limit is not None and partition is None:
+        if limits.queue_limit is not None:
             running = txn.indexes.list_leased(demand.queue, txn.now_ms)
-            take = admit_under_global_limit(limits.global_limit, len(running), demand=take)
+            take = admit_under_global_limit(limits.queue_limit, len(running), demand=take)
         take = take if limits.has_key_rates else min(take, get_room(""))
         if take <= 0:
             return []
@@ -202,7 +202,8 @@ class ClaimOperations(Operations):
                 take,
                 txn.now_ms,
                 partition,
-                per_key=limits.global_limit if limits.global_limit is not None else local_limit,
+                fair=limits.fair,
+                per_key=limits.get_key_limit(local_limit),
                 running=txn.indexes.list_leased(demand.queue, txn.now_ms),
                 get_room=get_room if limits.has_key_rates else lambda key: take,
             )
@@ -223,6 +224,17 @@ class ClaimOperations(Operations):
         limits = replace(wanted.limits, rate=replace(wanted.limits.rate, strict=True, per_key=per_key))
         return self.claim_limited(
             round_, demand=wanted.demand, limits=limits, local_limit=wanted.local_limit, now=now
+        )
+
+    @write(repeatable=True)
+    def claim_shared(
+        self, round_: ClaimRound, wanted: LimitedDemand, *, strict: bool, per_key: bool, now: datetime
+    ) -> list[Job]:
+        """Claim from a queue with ``fair`` or ``total_limit``, which older owners do not know."""
+        if strict:
+            return self.claim_sliced(round_, wanted, per_key=per_key, now=now)
+        return self.claim_limited(
+            round_, demand=wanted.demand, limits=wanted.limits, local_limit=wanted.local_limit, now=now
         )
 
     @locked

@@ -73,7 +73,7 @@ ENCODED_FIELDS: Final = {
     "JobFilter": "ids states queue kind workflow_id parent_id since before_id",
     "Lease": "job_id attempt leased_by workflow_id parent_id",
     "LimitedDemand": "demand limits local_limit",
-    "Limits": "global_limit rate partition",
+    "Limits": "global_limit rate partition + total_limit fair",
     "MemberState": "job_id name state",
     "NodeRow": "incarnation node started_at beat_at claimed_at facts",
     "OutboxRow": "seq at previous_seq previous_at entry error",

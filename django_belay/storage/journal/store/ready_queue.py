@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import heapq
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, TypeAlias
 
 from django_belay.contract.admission import Partition, admit_under_global_limit
@@ -46,6 +47,8 @@ class ReadyQueue:
         self._heads: list[tuple[Entry, str]] = []
         self._scheduled: list[tuple[int, int]] = []
         self._partition: Partition | None = None
+        # For each priority, the keys with due jobs in the order of their turns. The first fair claim builds it.
+        self._turns: defaultdict[int, OrderedDict[str, None]] | None = None
 
     def push(self, row: Row) -> None:
         heapq.heappush(self._scheduled, (make_entry(row)[1], row["id"]))
@@ -71,6 +74,7 @@ class ReadyQueue:
         now_ms: int,
         partition: Partition | None = None,
         *,
+        fair: bool = False,
         per_key: int = sys.maxsize,
         running: Iterable[Row] = (),
         get_room: Callable[[str], int] = lambda key: sys.maxsize,
@@ -78,18 +82,24 @@ class ReadyQueue:
         """Remove and return up to ``count`` due jobs in claim order. The caller must claim them.
 
         Skip the jobs of partition keys that have ``per_key`` jobs, counting those that are ``running``.
-        Take no more jobs of a key than ``get_room`` returns for it.
+        Take no more jobs of a key than ``get_room`` returns for it. With ``fair``, the keys take turns.
         """
         self._set_partition(partition)
         self._collect_due(now_ms)
         busy = Counter(map(self._key, running))
+
+        def admit(key: str) -> int:
+            return admit_under_global_limit(per_key, busy[key], demand=get_room(key))
+
+        if fair:
+            return self._take_in_turns(count, now_ms, busy, admit)
         room: dict[str, int] = {}
         taken: dict[int, Row] = {}  # The heaps may contain duplicates.
         full = set()
         while len(taken) < count and (row := self._peek(now_ms)) is not None:
             key = self._heads[0][1]
             if key not in room:
-                room[key] = admit_under_global_limit(per_key, busy[key], demand=get_room(key))
+                room[key] = admit(key)
             if not room[key]:
                 full.add(heapq.heappop(self._heads))
                 continue
@@ -100,6 +110,46 @@ class ReadyQueue:
             heapq.heappush(self._heads, head)
         return list(taken.values())
 
+    def _take_in_turns(
+        self, count: int, now_ms: int, busy: Counter[str], admit: Callable[[str], int]
+    ) -> list[Row]:
+        """Give each slot to the key with the fewest running jobs, and send that key to the end of the line."""
+        if self._turns is None:
+            self._turns = defaultdict(OrderedDict)
+            for entry, key in sorted((entry, key) for key, heap in self._due.items() for entry in heap):
+                self._turns[entry[0]].setdefault(key)
+        room: dict[str, int] = {}
+        taken: dict[int, Row] = {}
+
+        def has_room(key: str) -> bool:
+            if key not in room:
+                room[key] = admit(key)
+            return room[key] > 0
+
+        for _priority, line in sorted(self._turns.items()):
+            waiting: list[tuple[int, int, str]] = []
+            while len(taken) < count:
+                if not waiting:  # This many keys include an idle one for each slot, if the line has them.
+                    keys = islice(filter(has_room, line), count + len(busy))
+                    waiting = sorted((busy[key], place, key) for place, key in enumerate(keys))
+                if not waiting:
+                    break
+                _, place, key = heapq.heappop(waiting)
+                row = self._check_first(key, now_ms)
+                if row is not None and row["id"] not in taken:
+                    taken[row["id"]] = row
+                    busy[key] += 1
+                    room[key] -= 1
+                    line.move_to_end(key)
+                self._pop_key(key)
+                if key in line and room[key]:
+                    heapq.heappush(waiting, (busy[key], place, key))
+                elif row is None:  # The key had only stale entries, so another takes its place.
+                    waiting = []
+        if len(self._heads) > 2 * len(self._due):  # Only _peek() drops stale heads.
+            self._heads = sorted((heap[0], key) for key, heap in self._due.items())
+        return list(taken.values())
+
     def _peek(self, now_ms: int) -> Row | None:
         """Return the first due job, dropping stale entries and deferring jobs that aren't due."""
         while self._heads:
@@ -107,36 +157,51 @@ class ReadyQueue:
             if key not in self._due or self._due[key][0] != entry:
                 heapq.heappop(self._heads)
                 continue
-            row = self._find(entry[3])
-            if (
-                row is not None
-                and row["queue"] == self._queue
-                and is_claimable(row)
-                and make_entry(row) == entry
-                and self._key(row) == key
-            ):
-                if entry[1] <= now_ms:
-                    return row
-                heapq.heappush(self._scheduled, (entry[1], entry[3]))
+            row = self._check_first(key, now_ms)
+            if row is not None:
+                return row
             self._pop()
+        return None
+
+    def _check_first(self, key: str, now_ms: int) -> Row | None:
+        """Return the job of a key's first entry if it is due. Otherwise, the caller must remove the entry."""
+        entry = self._due[key][0]
+        row = self._find(entry[3])
+        if (
+            row is not None
+            and row["queue"] == self._queue
+            and is_claimable(row)
+            and make_entry(row) == entry
+            and self._key(row) == key
+        ):
+            if entry[1] <= now_ms:
+                return row
+            heapq.heappush(self._scheduled, (entry[1], entry[3]))
         return None
 
     def _pop(self) -> None:
         """Remove the first entry, and put the next one of its key in its place."""
-        key = self._heads[0][1]
+        self._pop_key(heapq.heappop(self._heads)[1])
+
+    def _pop_key(self, key: str) -> None:
         heap = self._due[key]
-        heapq.heappop(heap)
+        priority = heapq.heappop(heap)[0]
         if heap:
-            heapq.heapreplace(self._heads, (heap[0], key))
+            heapq.heappush(self._heads, (heap[0], key))
         else:
-            heapq.heappop(self._heads)
             del self._due[key]
+        if self._turns is not None and (not heap or heap[0][0] != priority):
+            del self._turns[priority][key]
+            if not self._turns[priority]:
+                del self._turns[priority]
 
     def _add(self, entry: Entry, key: str) -> None:
         heap = self._due.setdefault(key, [])
         if not heap or entry < heap[0]:
             heapq.heappush(self._heads, (entry, key))
         heapq.heappush(heap, entry)
+        if self._turns is not None:
+            self._turns[entry[0]].setdefault(key)
 
     def _collect_due(self, now_ms: int) -> None:
         """Move the jobs that have become due to the heap for their partition key."""
@@ -157,7 +222,7 @@ class ReadyQueue:
             return
         self._partition = partition
         entries = {entry for heap in self._due.values() for entry in heap}
-        self._due, self._heads = {}, []
+        self._due, self._heads, self._turns = {}, [], None
         for entry in sorted(entries):
             if (row := self._find(entry[3])) is not None:
                 self._add(entry, self._key(row))

@@ -2,8 +2,7 @@
 head AS (
   (SELECT hashtextextended({key}, 0) AS hash, j.priority, j.ready_at, j.id, {key} AS key FROM belay_jobs AS j
     WHERE j.state = 'ready' AND j.queue = %(queue)s::text
-      AND EXISTS (SELECT FROM pg_catalog.pg_index AS i
-                   WHERE i.indexrelid = to_regclass(%(index)s::text) AND i.indisvalid)
+      AND {has_key_index}
     ORDER BY 1, j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1)
   UNION ALL
   SELECT f.* FROM head CROSS JOIN LATERAL (

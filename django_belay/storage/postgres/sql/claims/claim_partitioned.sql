@@ -8,11 +8,7 @@
 WITH {marks},
 {admit},
 {rank},
-busy AS MATERIALIZED (
-  SELECT jsonb_object_agg(k.key, k.jobs) AS keys
-    FROM (SELECT (SELECT {key} FROM belay_jobs AS j WHERE j.ctid = r.tid) AS key, count(*) AS jobs
-            FROM running AS r GROUP BY 1) AS k
-),
+{busy},
 {pick_ranked},
 {lease},
 {debit_picked},

@@ -1,0 +1,43 @@
+-- find_turns · belay_x_jobs_part_*
+-- unprepared
+-- Find the first due jobs of the keys after the cursor, and leave them in a setting of the transaction for
+-- claim_fair. "head" is a loose index scan around the ring of hashes, with one row per key and priority. It stops
+-- when it has found enough keys with due jobs, has taken max_steps steps, or is back at the cursor.
+-- Return the hash at which it stopped early, and whether it found enough. Return nothing without the index.
+-- The series make the planner scan the index in order, as in _set_passed.sql. Given "hash = k.hash", it could
+-- filter the whole queue in claim order instead.
+WITH RECURSIVE head AS (
+  SELECT %(cursor)s::bigint AS hash, 2147483647::bigint AS priority, false AS is_due, 0 AS laps, 0 AS steps, 0 AS found
+   WHERE {has_key_index}
+  UNION ALL
+  SELECT COALESCE(f.hash, -9223372036854775808), COALESCE(f.priority, -2147483649), f.is_due,
+         h.laps + (f.hash IS NULL)::int, h.steps + 1,
+         h.found + ((f.is_due AND f.priority <= %(priority)s::int) IS TRUE)::int
+    FROM head AS h LEFT JOIN LATERAL (
+      SELECT hashtextextended({key}, 0) AS hash, j.priority, (j.ready_at > %(now)s::timestamptz) IS NOT TRUE AS is_due
+        FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+       WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+         AND (hashtextextended({key}, 0), j.priority) > (h.hash, h.priority)
+       ORDER BY 1, j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1) AS f ON true
+   WHERE h.found < %(max_keys)s::int AND h.steps < %(max_steps)s::int AND (h.laps = 0 OR f.hash <= %(cursor)s::bigint)
+),
+sought AS (
+  (SELECT h.hash, h.priority FROM head AS h WHERE h.is_due ORDER BY h.priority, h.steps LIMIT %(max_keys)s::int)
+  UNION
+  SELECT unnest(%(known)s::bigint[]), %(priority)s::int
+)
+SELECT CASE WHEN h.found = %(max_keys)s::int OR h.steps = %(max_steps)s::int THEN h.hash END,
+       h.found = %(max_keys)s::int,
+       set_config('belay.turns', ARRAY (
+         SELECT r.ctid
+           FROM (SELECT s.*, count(*) OVER (PARTITION BY s.priority) AS keys FROM sought AS s) AS k
+          CROSS JOIN LATERAL (
+            SELECT r.ctid FROM (
+              SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+               WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+                 AND (hashtextextended({key}, 0), j.priority) >= (k.hash, k.priority) AND hashtextextended({key}, 0) <= k.hash
+               ORDER BY hashtextextended({key}, 0), j.priority, j.ready_at NULLS FIRST, j.id
+               LIMIT least(%(per_key)s::bigint, %(take)s::bigint)) AS r
+             LIMIT (2 * %(take)s::bigint - 1) / k.keys + 1) AS r  -- Twice an equal share, rounded up.
+       )::text, true) IS NULL
+  FROM (SELECT * FROM head ORDER BY steps DESC LIMIT 1) AS h

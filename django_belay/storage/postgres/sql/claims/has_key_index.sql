@@ -1,0 +1,2 @@
+-- has_key_index · the catalog
+SELECT {has_key_index}
