@@ -217,7 +217,8 @@ def reschedule(
     """Change when a ready job runs, or when an awaiting job times out.
 
     ``at`` is an aware ``datetime`` or a duration from now. A time in the past means immediately.
-    A job that resumes early from a sleep, a step's backoff or a wait for child jobs waits again.
+    A step's backoff ends at that time. A sleep cannot be shortened: the job is left unchanged, and the result has
+    a ``reason``. A job that resumes early from a wait for child jobs waits again.
     """
     return control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), job_id, join=join)
 

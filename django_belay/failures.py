@@ -17,7 +17,8 @@ from django_belay._api.timezones import to_aware, to_project_time
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.inspection.last_error import ErrorSummary, FailureKey
-from django_belay.models import Job
+from django_belay.inspection.retrying import current_errors
+from django_belay.models import Job, retrying_condition
 from django_belay.records.erasure import ERASED
 from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.routers import BelayRouter
@@ -111,7 +112,7 @@ def group_failures(
         include_dismissed: Whether to include dismissed and expected failures.
     """
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
-    jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary("errors"))
+    jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary(current_errors()))
     # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
     jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
     newest = (jobs.failed() if include_dismissed else jobs.unresolved()).order_by("-finished_at")
@@ -188,7 +189,7 @@ def _build_group(
 
 def error_condition(exception: str, location: str) -> Q:
     """Return the condition that selects the jobs with the exception and location of a ``FailureGroup``."""
-    return Q(Exact(FailureKey("errors"), f"{exception}@{location}"))
+    return Q(Exact(FailureKey(current_errors()), f"{exception}@{location}"))
 
 
 def stored_jobs() -> Any:
@@ -216,7 +217,9 @@ def retry_now(action: Retry, ids: Collection[int]) -> list[Controlled]:
     for start in range(0, len(ids), bulk.BATCH):
         jobs = stored_jobs().filter(pk__in=ids[start : start + bulk.BATCH]).order_by()
         erased += jobs.filter(input=ERASED).values_list("pk", "state")
-        retrying.update(() if action.has_budget else jobs.retrying().values_list("pk", flat=True))
+        retrying.update(
+            () if action.has_budget else jobs.filter(retrying_condition()).values_list("pk", flat=True)
+        )
     results = [Controlled(job_id=job_id, state=state, reason=PAYLOAD_ERASED) for job_id, state in erased]
     if retrying:
         results += bulk.reschedule(bulk.where(ids=retrying), timedelta(0))

@@ -31,6 +31,7 @@ from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
 from django_belay.inspection.last_error import IsUnresolved, LastErrorTime
+from django_belay.inspection.retrying import MayRetry, is_retrying_step
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
 
@@ -111,18 +112,21 @@ class JobState(models.TextChoices):
 
 
 def retrying_condition(now: datetime | None = None) -> models.Q:
-    """Return the condition for jobs that failed an attempt and are not yet due for the next one.
+    """Return the condition for jobs that are not yet due after a failed attempt of their own or of a step.
 
     Sleeping does not use an attempt, so a job that went on to sleep differs only by the step it recorded.
+    The condition uses no index. To search all jobs, combine it with ``MayRetry``.
     """
     sleeps = Step.objects.filter(
         job=models.OuterRef("pk"),
         name__startswith=sleep_step(""),
         inserted_at__gt=LastErrorTime(models.OuterRef("errors")),
     )
-    # Within an OR, PostgreSQL tests conditions in the given order, so the cheap ones come first.
-    is_delayed = models.Q(state="ready", attempt__gt=0, ready_at__gt=now or conf.clock().now())
-    return is_delayed & models.Q(~models.Exists(sleeps))
+    is_delayed = models.Q(state="ready", ready_at__gt=now or conf.clock().now())
+    has_failed = models.Q(attempt__gt=0) & models.Q(~models.Exists(sleeps))
+    # CASE tests the cheap conditions first, and keeps the planner from reading the index of all ready jobs.
+    is_retrying = models.When(is_delayed & (has_failed | is_retrying_step()), then=True)
+    return models.Q(models.Case(is_retrying, default=False))
 
 
 #: The condition for failed jobs that are neither dismissed nor expected to fail.
@@ -142,8 +146,8 @@ class JobQuerySet(ReadOnlyQuerySet):
         return self.filter(state="ready", ready_at__gt=now or conf.clock().now())
 
     def retrying(self, now: datetime | None = None) -> JobQuerySet:
-        """Return the scheduled jobs that are backing off after a failed attempt."""
-        return self.filter(retrying_condition(now))
+        """Return the scheduled jobs that are backing off after a failed attempt of their own or of a step."""
+        return self.filter(MayRetry("pk"), retrying_condition(now))
 
     def running(self) -> JobQuerySet:
         """Return jobs that are leased to a worker."""

@@ -19,6 +19,7 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from django_belay._compat.django import CopyOnChainMixin
+from django_belay.inspection.retrying import MayRetry, MayRetryStep
 from django_belay.models import UNRESOLVED, Job, JobQuerySet, retrying_condition
 
 #: Maximum number of consecutive jobs examined by one scan.
@@ -72,7 +73,7 @@ class QueryPlan:
     Attributes:
         groups: Predicates on state, queue and kind.
         group_filter: The same predicates as a ``Q`` object.
-        has_retrying: Whether retrying jobs match although their groups do not. They have their own index.
+        has_retrying: Whether retrying jobs match although their groups do not. They have their own indexes.
         has_unresolved: The same for unresolved failures.
         expired_waits: The condition for waits past their deadline, if they match too. They also have an index.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
@@ -160,16 +161,20 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         queryset.plan = replace(self.plan, groups=groups, group_filter=self.plan.group_filter & condition)
         return queryset
 
+    def _retrying_condition(self) -> Q:
+        # On PostgreSQL, _indexed_ids() finds the candidates.
+        return retrying_condition() if self.is_on_postgres else Q(MayRetry("pk")) & retrying_condition()
+
     def filter_retrying(self, *, or_states: Sequence[str] = ()) -> Self:
         """Filter by retrying jobs, and jobs in any of ``or_states``."""
-        condition = retrying_condition() | Q(state__in=or_states)
+        condition = self._retrying_condition() | Q(state__in=or_states)
         queryset = self.filter_groups(condition, lambda group: group.state in or_states)
         queryset.plan = replace(queryset.plan, has_retrying=True)
         return queryset
 
     def filter_unresolved(self, *, or_retrying: bool = False) -> Self:
         """Filter by unresolved failures, and optionally by retrying jobs."""
-        condition = UNRESOLVED | retrying_condition() if or_retrying else UNRESOLVED
+        condition = UNRESOLVED | self._retrying_condition() if or_retrying else UNRESOLVED
         queryset = self.filter_groups(condition, lambda group: False)
         queryset.plan = replace(queryset.plan, has_unresolved=True, has_retrying=or_retrying)
         return queryset
@@ -263,6 +268,7 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
             if len(ids) >= limit:  # Later jobs would be cut off anyway.
                 id_range = _up_to(id_range, sorted(ids, reverse=not id_range.ascending)[limit - 1])
             ids.update(_ids_in_range(jobs.filter(state="ready", attempt__gt=0), id_range)[:limit])
+            ids.update(_ids_in_range(jobs.filter(MayRetryStep("pk")), id_range)[:limit])
         return sorted(ids, reverse=not id_range.ascending)[:limit]
 
     def _narrow_by_time(self, id_range: IdRange) -> IdRange:

@@ -50,7 +50,8 @@ class Columns(NamedTuple):
     """New values for a job's columns. ``None`` keeps the current value.
 
     Setting ``state`` keeps the wait of an awaiting job, and clears any other job's wait, which has timed out.
-    Setting the ``ready_at`` of an awaiting job also stores ``reserved.FORCED_TIMEOUT``.
+    Setting the ``ready_at`` of an awaiting job also stores ``reserved.FORCED_TIMEOUT``, and setting that of a job
+    that has retried a step stores ``reserved.RESCHEDULED``.
     """
 
     state: State | None = None

@@ -19,6 +19,7 @@ from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import find_running_step
 from django_belay.exceptions import BelayError
+from django_belay.inspection.retrying import step_errors
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.records import cleanup
 from django_belay.records.compensations import DECLARED
@@ -109,6 +110,15 @@ class JobFacts:
         if not (is_waiting and self.approvals):
             return False
         return unanswered_requests().using(job._state.db).filter(job_id=job.pk).exists()
+
+    @cached_property
+    def step_error(self) -> dict[str, Any]:
+        """The last error of the step that the job waits to retry, or else ``{}``."""
+        if self.job.display_state != "retrying":
+            return {}
+        jobs = Job.objects.using(self.job._state.db).filter(pk=self.job.pk)
+        errors = jobs.values_list(step_errors(), flat=True).first()
+        return errors[-1] if errors else {}
 
     def read_prompts(self, names: Iterable[str]) -> dict[str, str]:
         """Return the prompt of each name that is the ID of an approval request, if payloads may be read."""

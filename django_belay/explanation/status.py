@@ -96,8 +96,11 @@ class StatusSummary:
         """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
         when = self._when(due)
         timer = find_timer(self.job)
+        steps = self.facts.step_error.get("steps")
         if timer and timer.startswith(RETRY):
-            step = self.style.name(timer.removeprefix(RETRY).rpartition(":")[0])
+            steps = [timer.removeprefix(RETRY).rpartition(":")[0]]
+        if steps:
+            step = self.style.name(steps[-1])
             return self.style.format(_("Waiting until {when} to retry step {name}."), name=step, when=when)
         # The end of a sleep is not the due time if the job was rescheduled, and is unreadable if another SDK stored it.
         if timer or self.job.display_state == "sleeping":

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
 from django.db.models import F, Q
 
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.inspection.retrying import is_retrying_step
 from django_belay.models import Job, Step
 from django_belay.records.reserved import RETRY, SLEEP
 from django_belay.records.step_history import unwrap
+from django_belay.records.wait_record import is_same_time
 
 from .times import parse_timestamp
 from .values import decode
@@ -29,9 +31,9 @@ def get_until(row: dict[str, Any]) -> datetime | None:
 
 
 def is_due_at(row: dict[str, Any], due: datetime) -> bool:
-    """Return whether a sleep or a backoff ends at ``due``, which the journal stores in milliseconds."""
+    """Return whether a sleep or a backoff ends at ``due``."""
     until = get_until(row)
-    return until is not None and abs(until - due) < timedelta(milliseconds=1)
+    return until is not None and is_same_time(until, due)
 
 
 def find_timer(job: Job) -> str | None:
@@ -45,5 +47,7 @@ def find_timer(job: Job) -> str | None:
 
 
 def would_wait_again(job: Job) -> bool:
-    """Return whether a job waits for child jobs or for a recorded time, which making it due does not change."""
-    return (job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL) or find_timer(job) is not None
+    """Return whether a job only sleeps or waits for child jobs, which making it due does not change."""
+    if (find_timer(job) or "").startswith(SLEEP):
+        return not Job.objects.using(job._state.db).filter(is_retrying_step(), pk=job.pk).exists()
+    return job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL

@@ -7,8 +7,8 @@ from typing import Any
 from django.db.models import BooleanField, DateTimeField, Func, TextField
 
 
-class _ErrorsFunc(Func):
-    """A function of the ``errors`` column, with a template for each database."""
+class ColumnFunc(Func):
+    """A function of one column, with a template for each database."""
 
     postgresql: str
     sqlite: str
@@ -22,14 +22,14 @@ class _ErrorsFunc(Func):
         return self.as_sql(compiler, connection, template=self.sqlite)
 
 
-class LastError(_ErrorsFunc):
+class LastError(ColumnFunc):
     """The value of the key ``part`` as text, or an empty string."""
 
     postgresql = "COALESCE(left(%(expressions)s #>> '{-1,%(part)s}', 5000), '')"
     sqlite = "COALESCE(substr(json_extract(%(expressions)s, '$[#-1].%(part)s'), 1, 5000), '')"
 
 
-class LastErrorTime(_ErrorsFunc):
+class LastErrorTime(ColumnFunc):
     """The time of the error, or null if it is not recorded."""
 
     postgresql = r"substring(%(expressions)s #>> '{-1,at}' FROM '^\d{4}-\d\d-\d\dT[\d:.]+Z$')::timestamptz"
@@ -37,7 +37,7 @@ class LastErrorTime(_ErrorsFunc):
     output_field = DateTimeField()
 
 
-class IsUnresolved(_ErrorsFunc):
+class IsUnresolved(ColumnFunc):
     """Whether the error is neither dismissed nor expected. Each backend has an index with this condition."""
 
     postgresql = "((%(expressions)s @? '$[last] ? (@.dismissed == true || @.expected == true)') IS NOT TRUE)"
@@ -48,7 +48,7 @@ class IsUnresolved(_ErrorsFunc):
     output_field = BooleanField()
 
 
-class FailureKey(_ErrorsFunc):
+class FailureKey(ColumnFunc):
     """The text ``exception@location`` of the job's ``FailureGroup``."""
 
     postgresql = (
@@ -59,12 +59,12 @@ class FailureKey(_ErrorsFunc):
     sqlite = (
         "(SELECT COALESCE(NULLIF(t, ''), CASE WHEN m IN ('budget_exceeded', 'lease_expired') THEN m END, '') "
         "|| '@' || COALESCE(l, '') FROM "
-        "(SELECT json_extract(%(expressions)s, '$[#-1].type') AS t, json_extract(%(expressions)s, '$[#-1].error') "
-        "AS m, json_extract(%(expressions)s, '$[#-1].location') AS l))"
+        "(SELECT json_extract(e, '$[#-1].type') AS t, json_extract(e, '$[#-1].error') AS m, "
+        "json_extract(e, '$[#-1].location') AS l FROM (SELECT %(expressions)s AS e)))"
     )
 
 
-class ErrorSummary(_ErrorsFunc):
+class ErrorSummary(ColumnFunc):
     """A JSON array of the last error's type, message, location, time and mark, and the first one's type and time.
 
     The column holds a traceback per attempt, and PostgreSQL decompresses it again for each reference.

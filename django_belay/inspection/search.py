@@ -23,6 +23,7 @@ from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.exceptions import InvalidInput
 from django_belay.inspection.last_error import LastError
+from django_belay.inspection.retrying import current_errors, is_retrying_step
 from django_belay.parsing import ParseError, clean
 
 #: Each term adds a condition to the query.
@@ -70,10 +71,11 @@ def filter_terms(jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = Tru
 def _match_text(text: str, with_payloads: bool) -> Q:
     condition = reduce(or_, (_contains(F(name), text) for name in _NAMES))
     if with_payloads:
-        parts = [part for key in ERROR_KEYS for part in (LastError("errors", part=key), Value(": "))]
+        parts = [part for key in ERROR_KEYS for part in (LastError(current_errors(), part=key), Value(": "))]
         # Ciphertext would match short terms by chance.
         condition |= _contains(Cast("input", TextField()), text) & ~Q(input__has_key=ENCRYPTED_MARKER)
-        condition |= ~Q(errors=[]) & _contains(Concat(*parts[:-1], output_field=TextField()), text)
+        has_error = ~Q(errors=[]) | Q(started_at__isnull=False) & is_retrying_step()
+        condition |= has_error & _contains(Concat(*parts[:-1], output_field=TextField()), text)
     return condition
 
 

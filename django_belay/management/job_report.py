@@ -59,7 +59,7 @@ def format_report(row: JobRow, steps: Sequence[StepRecord], events: Sequence[Eve
     sections = {
         "Next": _format_commands(facts, row),
         "Details": _format_fields([*_list_details(facts), *_list_payloads(row)]),
-        "Errors": _format_errors(facts.job),
+        "Errors": _format_errors(facts),
         "Steps": _format_steps(steps),
         "Events": _format_events(row, events),
     }
@@ -202,12 +202,14 @@ def _format_fields(fields: Iterable[tuple[str, object]]) -> list[str]:
     return [f"{label:<{width}}  {text}" for label, text in shown]
 
 
-def _format_errors(job: Job) -> Iterator[str]:
+def _format_errors(facts: JobFacts) -> Iterator[str]:
     """Yield a table of the errors, and the traceback of the last one unless the job has recovered from it."""
-    rows = [(entry.get("attempt"), entry.get("at"), _describe_error(entry)) for entry in get_errors(job)]
+    rows = [
+        (entry.get("attempt"), entry.get("at"), _describe_error(entry)) for entry in get_errors(facts.job)
+    ]
     if rows:
         yield from format_table(("attempt", "at", "error"), rows)
-    if trace := get_last_error(job).get("traceback"):
+    if trace := (facts.step_error or get_last_error(facts.job)).get("traceback"):
         yield from ("", *str(trace).rstrip().split("\n"))
 
 

@@ -6,12 +6,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from django.db.models import Count, Max, Min
+from django.db.models import Case, Count, Max, Min, When
 
 from django_belay._api.timezones import to_aware
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
 from django_belay.inspection.last_error import IsUnresolved
+from django_belay.inspection.retrying import MayRetryStep, StepRetry
 from django_belay.registry import registry
 
 #: Retries are normal. They are a problem once a job has failed this often, or this many jobs of a kind retry.
@@ -26,8 +27,8 @@ class FailingKind:
     """The failures of one kind that are neither dismissed nor expected.
 
     Attributes:
-        retrying: The number of unfinished jobs that have failed an attempt.
-        attempts: The most attempts that one of those has failed.
+        retrying: The number of unfinished jobs that have failed an attempt, or whose current step has.
+        attempts: The most attempts that one of those jobs or steps has failed.
         has_more: Whether only some of the retrying jobs were read.
     """
 
@@ -60,13 +61,20 @@ def find_failing_kinds() -> list[FailingKind]:
     if registry.extensions:  # Only they mark errors as expected, and reading the errors is slow.
         jobs = jobs.filter(IsUnresolved("errors"))
     # Jobs that are due or running count too, or the problem would end whenever they are tried again.
-    waiting = list(jobs.retrying(EARLIEST).values_list("kind", "queue", "attempt")[:MAX_EXAMINED])
-    running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("kind", "queue", "attempt")
-    for kind, queue, attempt in (*waiting, *running):
+    waiting = list(jobs.retrying(EARLIEST).values_list("pk", "kind", "queue", "attempt")[:MAX_EXAMINED])
+    running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("pk", "kind", "queue", "attempt")
+    step_attempt = Case(
+        When(state__in=("ready", "running", "awaiting"), then=StepRetry("pk", part="attempt"))
+    )
+    in_steps = jobs.annotate(step_attempt=step_attempt).filter(MayRetryStep("pk"), step_attempt__gt=0)
+    steps = list(in_steps.values_list("pk", "kind", "queue", "step_attempt")[:MAX_EXAMINED])
+    counted: set[int] = set()
+    for job_id, kind, queue, attempt in (*waiting, *running, *steps):
         item = kinds.setdefault(kind, FailingKind(kind))
-        item.retrying += 1
+        item.retrying += job_id not in counted
+        counted.add(job_id)
         item.attempts = max(item.attempts, attempt)
-        item.has_more = len(waiting) == MAX_EXAMINED
+        item.has_more = MAX_EXAMINED in (len(waiting), len(steps))
         item.queues.add(queue)
     failing = [item for item in kinds.values() if item.failed or item.keeps_retrying]
     return sorted(failing, key=lambda item: (-item.failed - item.retrying, item.kind))

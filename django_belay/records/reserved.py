@@ -124,6 +124,9 @@ _signal(
 WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for.", _HIDDEN)
 #: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
+#: It has the same payload, and ends the backoffs that were recorded before it.
+RESCHEDULED = _signal("$rescheduled", "An operator rescheduled a job that has retried a step.", _HIDDEN)
+STEP_ERRORS = _signal("$step_errors", "The first and last errors of the step in `$retrying`.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job, and its attempt.")
 IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
 AWAITED = _signal("$awaited", "The children that a serial job, or its descendant, waits for.", _HIDDEN)
@@ -138,6 +141,7 @@ _scope = partial(_declare, Place.SCOPE, kept=Lifetime.TTL)
 INBOX_SCOPE = _scope("$inbox", "An unread message.", Trait.ERASE_ROW, kept=Lifetime.RECIPIENT)
 RECEIPT_SCOPE = _scope("$receipt", "A message's idempotency key and its reply.", Trait.ERASE_PAYLOAD)
 SUBSCRIPTIONS = _scope("$waiters:<scope>:<signal>", "The ID of a waiting job.", kept=Lifetime.UNFINISHED)
+RETRYING_SCOPE = _scope("$retrying", "A job that parked to retry a step.", kept=Lifetime.UNFINISHED)
 IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a signal that was sent to it.")
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")

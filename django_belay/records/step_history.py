@@ -104,7 +104,8 @@ def plain_value(name: str, data: JSON) -> JSON:
     value = unwrap(data)
     match value:
         case {"error": {"type": kind, "message": str(message)}} if name.startswith((FAILED, RETRY)):
-            return {**value, "type": kind, "error": mask_secrets(message)}
+            shown = {key: item for key, item in value.items() if key != "cause"}
+            return {**shown, "type": kind, "error": mask_secrets(message)}
     return value
 
 

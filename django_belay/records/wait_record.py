@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
@@ -103,6 +103,11 @@ def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> d
         return None
     record = envelope.decode_or_opaque(value)
     return parse_utc_timestamp(record.get("newer_than")) if isinstance(record, dict) else None
+
+
+def is_same_time(recorded: datetime, due: datetime) -> bool:
+    """Return whether a recorded time is a job's due time, which the journal stores in milliseconds."""
+    return abs(recorded - due) < timedelta(milliseconds=1)
 
 
 def parse_utc_timestamp(text: JSON) -> datetime | None:

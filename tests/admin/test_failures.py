@@ -22,7 +22,7 @@ from django.utils import timezone
 from prometheus_client import CollectorRegistry
 
 from django_belay import client as belay
-from django_belay import failures, job
+from django_belay import failures, job, step
 from django_belay.admin.actions import scope
 from django_belay.contract.outcome import Failed, Retried, iso
 from django_belay.contrib.prometheus import BelayCollector
@@ -380,3 +380,30 @@ def test_unreadable_models_hide_only_the_retrying_metric(monkeypatch: pytest.Mon
     registry.register(BelayCollector())
     assert registry.get_sample_value("belay_jobs", {"queue": "default", "state": "failed"}) == 1
     assert registry.get_sample_value("belay_retrying_jobs", {"queue": "default"}) is None
+
+
+@step(max_attempts=3, backoff=[3000])
+def charge() -> None:
+    raise ConnectionError("Jane Doe is offline")
+
+
+@job(kind="failures.bill")
+def bill() -> None:
+    charge()
+
+
+def test_job_that_retries_a_step(admin_client, viewer):
+    handle = bill.enqueue()
+    sleeping = fail("none")
+    page = admin_client.get(reverse(PAGE))
+    [group] = group_queries(page)
+    assert "ConnectionError" in group
+    for query in "state=retrying", f"state=failing&{group}", "q=offline":
+        assert listed(admin_client, jobs_url(query)) == {handle.id}
+    assert listed(admin_client, jobs_url("state=scheduled")) == set(sleeping)
+    for url in reverse(PAGE), jobs_url(""), reverse("admin:belay_job_change", args=[handle.id]):
+        assert b"Jane Doe" in admin_client.get(url).content
+        assert b"Jane Doe" not in viewer.get(url).content
+    confirm(admin_client, "retry", act_on_groups(admin_client, "retry", group))
+    drain()
+    assert belay.get_steps(handle.id)[-1].name == "$retry:charge#1:2"

@@ -166,9 +166,11 @@ def waiting(ctx, wait: str) -> None:
 def test_run_now_is_offered_and_performed_only_if_it_ends_the_wait(admin_client, wait):
     job_id = start(waiting, wait)
     due = client.get_row(job_id).ready_at
-    assert any("Run now" in labels for labels in buttons(admin_client, job_id)) == (wait == "snooze")
+    assert any("Run now" in labels for labels in buttons(admin_client, job_id)) == (
+        wait in ("snooze", "backoff")
+    )
     run_action(admin_client, "run_now", job_id)
-    assert (client.get_row(job_id).ready_at != due) == (wait == "snooze")
+    assert (client.get_row(job_id).ready_at != due) == (wait in ("snooze", "backoff"))
 
 
 def test_race_of_signals_leads_with_a_signal(admin_client):
@@ -419,7 +421,7 @@ def test_failed_children_are_folded_and_lead(admin_client):
 
 
 @pytest.mark.parametrize(
-    ("wait", "label"), [("sleep", "sleeping"), ("backoff", "scheduled"), ("snooze", "scheduled")]
+    ("wait", "label"), [("sleep", "sleeping"), ("backoff", "retrying"), ("snooze", "scheduled")]
 )
 def test_job_is_labelled_ready_only_once_it_is_due(viewer, belay_clock, wait, label):
     job_id = start(waiting, wait)

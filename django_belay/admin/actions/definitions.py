@@ -296,7 +296,7 @@ _ALL: Final = (
         log_message=lambda params: gettext("Rescheduled to run now."),
         form=repair.RunNowForm,
         note=_(
-            "Jobs that are sleeping, waiting to retry a step or waiting for child jobs are skipped. Jobs with a "
+            "Jobs that are sleeping or waiting for child jobs are skipped. Jobs with a "
             "pending approval are also skipped, unless you have permission to answer approvals."
         ),
     ),

@@ -295,7 +295,7 @@ def run_now(job_id: int, params: ActionParams) -> object:
         return Controlled(job_id=job_id, state=None, reason=reason)
     job = Job.objects.filter(pk=job_id).only("state", "ready_at", "started_at", "await_name").first()
     if job is not None and would_wait_again(job):
-        reason = gettext("A sleep, a step’s backoff and a wait for child jobs cannot be skipped.")
+        reason = gettext("A sleep and a wait for child jobs cannot be skipped.")
         return Controlled(job_id=job_id, state=None, reason=reason)
     return client.reschedule(job_id, timedelta(0))
 

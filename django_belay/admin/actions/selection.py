@@ -20,6 +20,7 @@ from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.inspection.last_error import FailureKey, LastError
+from django_belay.inspection.retrying import current_errors
 from django_belay.models import Job
 
 from .definitions import ACTIONS
@@ -35,7 +36,7 @@ def get_text(params: QueryDict, name: str) -> str:
 
 def load_last_errors(ids: Sequence[int]) -> dict[int, dict[str, Any]]:
     """Return the texts of each job's last error, by job ID."""
-    parts = {key: LastError("errors", part=key) for key in ("type", "error", "detail", "traceback")}
+    parts = {key: LastError(current_errors(), part=key) for key in ("type", "error", "detail", "traceback")}
     return {row["pk"]: row for row in Job.objects.filter(pk__in=ids).order_by().values("pk", **parts)}
 
 
@@ -59,7 +60,9 @@ def select_groups(request: HttpRequest, run: ActionRun) -> JobListQuerySet:
         jobs = jobs.filter_groups(Q(queue=queue), lambda group: group.queue == queue)
     condition = Q()
     for kind, wanted in keys.items():
-        condition |= Q(kind=kind) if None in wanted else Q(kind=kind) & Q(In(FailureKey("errors"), wanted))
+        condition |= (
+            Q(kind=kind) if None in wanted else Q(kind=kind) & Q(In(FailureKey(current_errors()), wanted))
+        )
     return jobs.filter_groups(Q(kind__in=list(keys)), lambda group: group.kind in keys).filter(condition)
 
 

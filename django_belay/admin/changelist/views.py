@@ -32,6 +32,7 @@ from django_belay.explanation.states import with_display_state
 from django_belay.explanation.times import format_elapsed, format_relative, get_now, is_infinite
 from django_belay.explanation.values import MAX_BYTES
 from django_belay.inspection.last_error import LastError
+from django_belay.inspection.retrying import current_errors
 from django_belay.inspection.search import ERROR_KEYS
 from django_belay.models import Job
 from django_belay.records.messages import CONTINUED
@@ -228,7 +229,9 @@ class JobListAdmin(BelayModelAdmin):
         if has_perm(request, "view_job_payload"):
             is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
             jobs = jobs.annotate(small_input=Case(When(is_small, then=F("input"))))
-            jobs = jobs.annotate(**{f"last_{name}": LastError("errors", part=name) for name in ERROR_KEYS})
+            jobs = jobs.annotate(
+                **{f"last_{name}": LastError(current_errors(), part=name) for name in ERROR_KEYS}
+            )
         by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
         return [by_id[job_id] for job_id in ids if job_id in by_id]
 

@@ -164,7 +164,8 @@ class JobDetailAdmin(JobListAdmin):
         leading, other = JobButtons(
             request=request, facts=facts, history=history, latest_id=latest_id
         ).build()
-        cause = get_cause(error, with_payloads=with_payloads) if (error := get_last_error(job)) else None
+        error = facts.step_error or get_last_error(job)
+        cause = get_cause(error, with_payloads=with_payloads) if error else None
         progress, published = _published(job, history, urls) if with_payloads else (None, None)
         return {
             "job": job,

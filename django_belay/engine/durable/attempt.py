@@ -157,7 +157,7 @@ class Attempt:
                 value = function()
         except (Exception, Cancel, Fail, Park, Snooze) as error:
             if self._calls:
-                self.calls.end(error, is_parking=bool(self.parked_on))
+                self.calls.end(error, parked_on=self.parked_on)
             raise
         if self._calls:
             self.calls.end()
@@ -176,7 +176,7 @@ class Attempt:
             if self._coordinators and not isinstance(error, Cancel | Fail):
                 await self.coordinator.wait_for_steps()
             if self._calls:
-                await self.coordinator.call(partial(self.calls.end, error, is_parking=bool(self.parked_on)))
+                await self.coordinator.call(partial(self.calls.end, error, parked_on=self.parked_on))
             raise
         finally:
             self.root.owner = None

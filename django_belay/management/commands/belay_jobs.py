@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, replace
 from itertools import chain, islice, product
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
+from django_belay.inspection.retrying import step_errors
 from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
@@ -116,6 +117,10 @@ class Command(PrintingCommand):
         limit = min(options["limit"], client.MAX_LISTED)
         jobs = [handle.job for handle in _find(filters, limit=limit, before_id=options["before"])]
         cursor = jobs[-1].id if len(jobs) == limit else None
+        if self.format == "text" and any(map(_is_retrying, filters)):
+            stored = failures.stored_jobs().filter(pk__in=[job.id for job in jobs])
+            errors = dict(stored.values_list("pk", step_errors()))
+            jobs = [replace(job, errors=errors.get(job.id) or job.errors) for job in jobs]
         self.write_items("jobs", jobs, as_json=output.job_as_json, columns=COLUMNS, row=_row, next=cursor)
         if cursor is not None and self.format == "text":
             self.stdout.write(f"For the next page, use --before {cursor}")

@@ -6,12 +6,12 @@ change one. The journal owner applies each write in one transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
-from django_belay.contract.actions import Action, Cancel, Retry
+from django_belay.contract.actions import Action, Cancel, Reschedule, Retry
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import job_scope
 from django_belay.contract.settlement import Member, is_doomed
@@ -28,6 +28,7 @@ from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.control import HANDLER_REASON
+from django_belay.storage.base.sleeps import reject_sleeping
 
 T = TypeVar("T")
 
@@ -320,21 +321,28 @@ def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datet
 def _control_rows(
     storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
 ) -> list[Controlled]:
-    if not isinstance(action, Retry):
+    if isinstance(action, Reschedule):
+        rejections = reject_sleeping(storage, job_ids, max(action.ready_at, now))
+    elif isinstance(action, Retry):
+        rejections = _reject_retries(storage, action, job_ids)
+    else:
         return storage.control(action, job_ids, now=now)
-    results: dict[int, Controlled] = {}
-    for pk in job_ids:
-        rejection = _reject_unshared(storage, pk) if action.include_children else None
-        if rejection is None and action.force:
-            rejection = _reject_handled(storage, pk, force=True)
-        if rejection is not None:
-            results[pk] = rejection
+    results = {result.job_id: result for result in rejections}
     allowed = [pk for pk in job_ids if pk not in results]
     for result in storage.control(action, allowed, now=now) if allowed else ():
         # The backends know only the names of a job's steps, and so give one reason for handlers and cleanups.
         explained = _reject_handled(storage, result.job_id, force=False) if result.code == "undone" else None
         results[result.job_id] = explained or result
     return [results[pk] for pk in job_ids]
+
+
+def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> Iterator[Controlled]:
+    for pk in job_ids:
+        rejection = _reject_unshared(storage, pk) if action.include_children else None
+        if rejection is None and action.force:
+            rejection = _reject_handled(storage, pk, force=True)
+        if rejection is not None:
+            yield rejection
 
 
 def _reject_handled(storage: Storage, job_id: int, *, force: bool) -> Controlled | None:

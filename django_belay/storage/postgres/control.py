@@ -110,6 +110,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
                     "rename_step", {"ids": list(applied.changes), "name": UNDONE, "prefix": FORCED}
                 )
         elif isinstance(action, Cancel):
+            transaction.send("clear_retrying", {"ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
         results = [special.get(job_id) or _get_result(applied, job_id) for job_id in ids]
         if isinstance(action, Retry) and action.has_budget:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.argument_checks import LostChange
+from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
@@ -36,7 +37,7 @@ from django_belay.engine.durable.concurrency.tasks import find_sequence, get_pat
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.history.streams import SkippedStreams
-from django_belay.engine.durable.waits.base import BranchBlocked
+from django_belay.engine.durable.waits.base import BranchBlocked, Wait
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
@@ -122,6 +123,7 @@ class Calls:
         self._run, self._services = run, services
         self.steps = steps
         self.cleanup = Cleanup(run, services, steps)
+        self.backoffs = Backoffs(run, services, steps)
         self._lock = threading.RLock()
         self.spawn_of_child: dict[int, str] = {}
         self._deferred: dict[DeferredRecord, None] = {}
@@ -211,7 +213,7 @@ class Calls:
         """Whether ``end()`` has anything to do for a job that has returned."""
         return bool(self.caught or self.effects or self.steps.divergences.found) or not self._run.is_first
 
-    def end(self, error: BaseException | None = None, *, is_parking: bool = False) -> None:
+    def end(self, error: BaseException | None = None, *, parked_on: Sequence[Wait[object]] = ()) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
         self.steps.blocks.record_ended(self.steps, all_threads=True)
         if error is None or isinstance(error, SimulatedCrash):
@@ -224,9 +226,10 @@ class Calls:
             if error is None:
                 self._end_returned()
             elif isinstance(error, Park | Snooze):
-                self._end_suspended(error, is_parking)
+                self._end_suspended(error, bool(parked_on))
             elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
                 self.cleanup.mark(UNDONE, asdict(handlers.describe(self, error)))
+            self.backoffs.end(error, parked_on)
         self._save_divergences()
 
     def _end_returned(self) -> None:

@@ -294,6 +294,7 @@ class StepCall:
             )
             # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
             resume_at = until if self._is_alone() else self._attempt.services.clock.now()
+            self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, resume_at)
             self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
             self._calls.check_stop()
         return is_clean and self._policy.is_short(until)
@@ -314,6 +315,7 @@ class StepCall:
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
+        self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, backoff.until)
         if self._is_alone():
             self._calls.request_stop(Snooze(backoff.until))
             self._calls.check_stop()
@@ -511,7 +513,7 @@ class StepCall:
             previous_attempt = self._attempt_number - 1
             retry = self._steps.find(f"{RETRY}{self._name}:{previous_attempt}") if previous_attempt else None
             if retry and not self._has_waited:
-                until = datetime.fromisoformat(read_value(retry)["until"])
+                until = self._calls.backoffs.get_end(retry)
                 if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
@@ -548,7 +550,10 @@ class StepCall:
         delay = delay_after(error, options.backoff or services.options.backoff, job, now=now)
         until = now + delay
         with self._run.engine():
-            value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
+            cause = self._calls.backoffs.note_error(self._name, error)
+            value = self._inner_header.wrap(
+                {"error": encode_exception(error), "until": iso(until), "cause": cause}
+            )
             self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", value)
         worker_log.warning(
             "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",

@@ -57,6 +57,11 @@ class StepRecords:
                     self._history = History(() if self._run.is_first else self._read_history())
         return self._history
 
+    @property
+    def has_history(self) -> bool:
+        """Whether ``history`` is in memory."""
+        return self._history is not None
+
     def find(self, name: str) -> Step | None:
         """Return the recorded step with this name, if any, and mark it as used."""
         history = self.history

@@ -28,7 +28,16 @@ from django_belay.records.cleanup import CLEANED_UP, NOT_RESUMABLE, UNDONE
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.messages import CONTINUED
-from django_belay.records.reserved import ERASED_MARKER, FIRST_KEY, FORCED, FORCED_TIMEOUT, PREVIOUS_KEY
+from django_belay.records.reserved import (
+    ERASED_MARKER,
+    FIRST_KEY,
+    FORCED,
+    FORCED_TIMEOUT,
+    PREVIOUS_KEY,
+    RESCHEDULED,
+    RETRY,
+    RETRYING_SCOPE,
+)
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.storage.base.control import Controlled
 from django_belay.storage.journal.legacy.actions import ReleasedActions
@@ -37,6 +46,7 @@ from . import transitions
 from .inboxes import erase_messages, list_links
 from .operations import Operations
 from .row import Row, check_numbers, row_to_job, unpack
+from .signals import delete_signal
 from .steps import to_run_status
 from .transaction import Transaction
 
@@ -123,9 +133,11 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
         updated["state"] = columns.state
     if columns.ready_at is not None:
         updated["ready_at"] = txn.to_due_ms(columns.ready_at)
+        steps = txn.memory.get_step_keys(row["id"])
+        payload = {"ready_at": iso(columns.ready_at), "next_seq": len(steps) + 1}
+        if any(name.startswith(RETRY) for name in steps):
+            transitions.write_signal(txn, names.job_scope(row["id"]), RESCHEDULED, payload)
         if row["state"] == "awaiting":
-            next_seq = len(txn.memory.get_step_keys(row["id"])) + 1
-            payload = {"ready_at": iso(columns.ready_at), "next_seq": next_seq}
             transitions.write_signal(txn, names.job_scope(row["id"]), FORCED_TIMEOUT, payload)
     if columns.queue is not None:
         updated["queue"] = columns.queue
@@ -145,6 +157,8 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         signal_present=is_waiting and transitions.is_wait_over(txn, row),
     )
     transitions.change(txn, row, action.get_changes(job, txn.now))
+    if isinstance(action, Cancel):
+        delete_signal(txn, RETRYING_SCOPE, str(row["id"]))
     if isinstance(action, Retry):
         updated = txn.edit(row)
         updated["cancel_requested"] = False

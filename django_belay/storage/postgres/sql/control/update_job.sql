@@ -1,4 +1,4 @@
--- update_job · belay_jobs and belay_signals primary keys, belay_x_steps_seq_idx
+-- update_job · belay_jobs, belay_steps and belay_signals primary keys, belay_x_steps_seq_idx
 -- Set the given columns if the job is in one of the states. See Columns in contract/actions.py.
 WITH job AS (
   SELECT j.id, j.state, %(state)s::text IS NULL OR j.state = 'awaiting' AS keeps_wait
@@ -15,9 +15,15 @@ WITH job AS (
   RETURNING j.state, j.queue
 ), forced AS (
   INSERT INTO belay_signals (scope, name, payload, inserted_at)
-  SELECT 'job:' || job.id, '$timeout',
+  SELECT 'job:' || job.id, signal.name,
          jsonb_build_object('ready_at', %(ready_at_iso)s::text, 'next_seq', {next_seq}), %(now)s::timestamptz
-    FROM job, changed WHERE job.state = 'awaiting' AND %(ready_at_iso)s::text IS NOT NULL
+    FROM job, changed, LATERAL (
+           SELECT '$timeout' WHERE job.state = 'awaiting'
+           UNION ALL
+           SELECT '$rescheduled'
+            WHERE EXISTS (SELECT FROM belay_steps AS s WHERE s.job_id = job.id AND starts_with(s.name, '$retry:'))
+         ) AS signal (name)
+   WHERE %(ready_at_iso)s::text IS NOT NULL
   ON CONFLICT (scope, name) DO UPDATE SET payload = EXCLUDED.payload, inserted_at = EXCLUDED.inserted_at
 )
 SELECT job.state, changed.state, changed.queue FROM job LEFT JOIN changed ON true

@@ -1,0 +1,150 @@
+"""Show operators that a job is parked to retry a step, and let them end the backoff.
+
+Such a job's row looks like that of a sleeping job. So if job 7 parks after the second attempt of ``charge#1``,
+its run stores two signals, which a later run replaces or deletes:
+
+- ``7`` in the scope ``$retrying`` names the step and its attempt. Queries list that scope to find these jobs.
+- ``$step_errors`` has the error. It is in the job's own scope, which every release erases with the job.
+
+Neither affects how the job runs. ``inspection/retrying.py`` ignores those that a crash or an older worker leaves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from django_belay.contract.error_entry import storable_entry
+from django_belay.contract.job import JSON, Signal, Step
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import iso
+from django_belay.engine.durable.history.steps import Steps
+from django_belay.engine.durable.waits.base import Wait
+from django_belay.engine.outcomes import build_error_entry, is_final
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import Park, Snooze
+from django_belay.records.reserved import FAILED, RESCHEDULED, RETRY, RETRYING_SCOPE, STEP_ERRORS
+from django_belay.records.step_history import read_value
+
+
+class _Backoff(NamedTuple):
+    failed_attempts: int
+    call: str
+    until: datetime
+
+
+class Backoffs:
+    """The backoffs of one run's steps."""
+
+    def __init__(self, run: Run, services: Services, steps: Steps) -> None:
+        self._run, self._services, self._steps = run, services, steps
+        self._waiting: dict[str, _Backoff] = {}
+        self._tracebacks: dict[str, str] = {}
+        # By job ID, because the history of a cleanup job includes that of another job.
+        self._rescheduled: dict[int, Signal | None] = {}
+
+    def get_end(self, retry: Step) -> datetime:
+        """Return when a recorded backoff ends. This blocks if the job has resumed before the recorded time."""
+        until = datetime.fromisoformat(read_value(retry)["until"])
+        steps = self._steps
+        if (
+            steps.is_read_only
+            or until <= self._services.clock.now()
+            or not steps.history.is_loaded(retry.name)
+        ):
+            return until
+        if retry.job_id not in self._rescheduled:
+            self._rescheduled[retry.job_id] = steps.retry(
+                lambda: self._services.storage.find_signal([job_scope(retry.job_id)], RESCHEDULED)
+            )
+        signal = self._rescheduled[retry.job_id]
+        if signal is None or retry.seq >= signal.payload["next_seq"]:
+            return until
+        return min(until, datetime.fromisoformat(signal.payload["ready_at"]))
+
+    def note_error(self, call: str, error: Exception) -> dict[str, JSON]:
+        """Keep the traceback of a failed attempt, and return the ``cause`` for its record."""
+        entry = build_error_entry(error, self._run.job, now=self._services.clock.now())
+        self._tracebacks[call] = entry.get("traceback", "")
+        return {key: entry[key] for key in ("type", "location") if key in entry}
+
+    def note_wait(self, call: str, failed_attempts: int, until: datetime) -> None:
+        """Note that a call is about to wait for its next attempt, which may park the job."""
+        if failed_attempts:
+            self._waiting[call] = _Backoff(failed_attempts, call, until)
+
+    def end(self, error: BaseException | None, parked_on: Sequence[Wait[object]]) -> None:
+        """Store or delete the signals of a job that has returned or has raised ``error``. This blocks."""
+        if self._steps.is_read_only or not self._steps.has_history:
+            return
+        backoff = self._find_awaited(error, parked_on)
+        if backoff is None and not self._must_clear(error):
+            return
+        job, storage = self._run.job, self._services.storage
+        try:
+            with self._run.uninterrupted(), self._services.gate:
+                if backoff:
+                    self._store(backoff)
+                else:
+                    storage.clear_signal(RETRYING_SCOPE, str(job.id))
+                    storage.clear_signal(job_scope(job.id), STEP_ERRORS)
+        except Exception as failure:  # It must not replace the job's outcome.
+            message = "Could not record whether job %s is retrying a step (%s)."
+            worker_log.warning(message, job.id, type(failure).__name__, extra=job_log_fields(job))
+
+    def _find_awaited(
+        self, error: BaseException | None, parked_on: Sequence[Wait[object]]
+    ) -> _Backoff | None:
+        """Return the backoff with the most attempts that the job parks for. Others may have lost a race."""
+        if not (self._waiting and isinstance(error, Park | Snooze)):
+            return None
+        if isinstance(error, Snooze) and not parked_on:
+            deadlines: set[datetime | None] = {error.until}
+        else:
+            deadlines = {wait.deadline for wait in parked_on if not wait.name}  # Only timers have no name.
+        awaited = [one for one in list(self._waiting.values()) if one.until in deadlines]
+        return max((one for one in awaited if not self._has_outcome(one.call)), default=None)
+
+    def _has_outcome(self, call: str) -> bool:
+        return not self._steps.history.steps.keys().isdisjoint((call, FAILED + call))
+
+    def _must_clear(self, error: BaseException | None) -> bool:
+        """Return whether an earlier run may have stored signals that no longer apply."""
+        is_loaded = self._steps.history.is_loaded
+        retries = [name for name in self._steps.names() if name.startswith(RETRY) and is_loaded(name)]
+        calls = {name.removeprefix(RETRY).rpartition(":")[0] for name in retries}
+        resumed = [call for call in calls if not (is_loaded(call) or is_loaded(FAILED + call))]
+        if not resumed:
+            return False
+        # If the job's own attempts take over from those of the step, an alert about the step must last.
+        if isinstance(error, Exception) and not is_final(error, self._run.job, self._run.definition.options):
+            return all(map(self._has_outcome, resumed))
+        return True
+
+    def _store(self, backoff: _Backoff) -> None:
+        job, storage, now = self._run.job, self._services.storage, self._services.clock.now()
+        # Parking gives the job's attempt back.
+        marker = {"step": backoff.call, "attempt": backoff.failed_attempts, "job_attempt": job.attempt - 1}
+        first, last = (self._build_entry(backoff.call, number) for number in (1, backoff.failed_attempts))
+        if backoff.call in self._tracebacks:
+            last["traceback"] = self._tracebacks[backoff.call]
+        else:
+            stored = storage.find_signal([RETRYING_SCOPE], str(job.id))
+            if stored and stored.payload == marker:
+                return
+        storage.write_signal(
+            job_scope(job.id), STEP_ERRORS, list(map(storable_entry, (first, last))), now=now
+        )
+        storage.write_signal(RETRYING_SCOPE, str(job.id), marker, now=now)
+
+    def _build_entry(self, call: str, number: int) -> dict[str, JSON]:
+        """Describe a step's failed attempt like an entry of a job's ``errors``."""
+        retry = self._steps.history.steps[f"{RETRY}{call}:{number}"]
+        value = read_value(retry)
+        cause = {"type": value["error"]["type"], **value.get("cause", {})}
+        at = retry.inserted_at or self._services.clock.now()
+        message = value["error"]["message"] or cause["type"]
+        return {**cause, "error": message, "attempt": number, "at": iso(at), "steps": [call]}
