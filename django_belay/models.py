@@ -111,19 +111,23 @@ class JobState(models.TextChoices):
     CANCELLED = "cancelled", pgettext_lazy("job state", "cancelled")
 
 
+def recovered_condition() -> models.Q:
+    """Return the condition for jobs that have finished a step or begun a sleep since their last error."""
+    progress = Step.objects.filter(
+        models.Q(name__startswith=sleep_step("")) | ~models.Q(name__startswith="$"),
+        job=models.OuterRef("pk"),
+        inserted_at__gt=LastErrorTime(models.OuterRef("errors")),
+    )
+    return models.Q(models.Exists(progress))
+
+
 def retrying_condition(now: datetime | None = None) -> models.Q:
     """Return the condition for jobs that are not yet due after a failed attempt of their own or of a step.
 
-    Sleeping does not use an attempt, so a job that went on to sleep differs only by the step it recorded.
     The condition uses no index. To search all jobs, combine it with ``MayRetry``.
     """
-    sleeps = Step.objects.filter(
-        job=models.OuterRef("pk"),
-        name__startswith=sleep_step(""),
-        inserted_at__gt=LastErrorTime(models.OuterRef("errors")),
-    )
     is_delayed = models.Q(state="ready", ready_at__gt=now or conf.clock().now())
-    has_failed = models.Q(attempt__gt=0) & models.Q(~models.Exists(sleeps))
+    has_failed = models.Q(attempt__gt=0) & ~recovered_condition()
     # CASE tests the cheap conditions first, and keeps the planner from reading the index of all ready jobs.
     is_retrying = models.When(is_delayed & (has_failed | is_retrying_step()), then=True)
     return models.Q(models.Case(is_retrying, default=False))

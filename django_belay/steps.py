@@ -12,6 +12,7 @@ from typing import Any, TypeVar, overload
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.files import File
 
+from django_belay import _rate_options
 from django_belay._compat import django_values
 from django_belay._options import merge_options
 from django_belay.contract.money import Cost
@@ -73,6 +74,8 @@ def step(
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
     wait_in_place: Duration | None = None,
+    rate: str | None = None,
+    rate_key: _rate_options.RateKey = None,
 ) -> Callable[[F], F]: ...
 def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Make a function or method, sync or async, a durable step.
@@ -87,11 +90,14 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       synchronous function.
     - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
       replayed whatever their values are.
+    - ``rate``: The name of a limit in ``BELAY["RATES"]``. Each attempt waits until the limit has room.
+    - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
+      the arguments.
     - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
-    - ``wait_in_place``: The longest backoff that is spent in the current run
-      instead of suspending the job. Defaults to 0.
+    - ``wait_in_place``: The longest wait that is spent in the current run instead of suspending the job.
+      Defaults to 0 for a backoff, and to 5 seconds for ``rate``.
 
     ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options.
 
@@ -110,6 +116,8 @@ def _decorate(
     cost: CostOption = None,
     atomic: bool = False,
     ignore_args: Collection[str] = (),
+    rate: str | None = None,
+    rate_key: _rate_options.RateKey = None,
     **options: Any,
 ) -> Callable[..., Any]:
     if not (inspect.isfunction(function) or inspect.ismethod(function)):
@@ -125,13 +133,22 @@ def _decorate(
         raise ConfigurationError(f'{where}: cost must be a Cost, such as Cost(usd="0.40"), or a callable.')
     if unknown := ignored - signature.parameters.keys():
         raise ConfigurationError(f"{where}: ignore_args names the unknown parameter {min(unknown)!r}.")
+    _rate_options.check_options(rate, rate_key, signature, where=where)
     name = function.__name__ if name is None else name
     check_step_name(name)
-    allowed = (*_JOB_OPTIONS, "name", "cost", "atomic", "ignore_args")
+    allowed = (*_JOB_OPTIONS, "name", "cost", "atomic", "ignore_args", "rate", "rate_key")
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
     given = {option for option, value in options.items() if value is not None}
     definition = StepDefinition(
-        function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries, given=given
+        function=function,
+        name=name,
+        cost=cost,
+        atomic=atomic,
+        ignored=ignored,
+        retries=retries,
+        given=given,
+        rate=rate,
+        rate_key=rate_key,
     )
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.
         definitions.append(definition)
@@ -166,6 +183,9 @@ def _decorate(
                 if type(value) not in SCALARS and key not in ignored
             },
             [arguments.get(key) for key in ignored],
+            None
+            if rate is None
+            else _rate_options.get_limit(definition, attempt.services.options.rates, signature, arguments),
         )
         if retries.timeout is not None:
             limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)

@@ -22,6 +22,7 @@ from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._compat.django import is_test_run
+from django_belay._rate_options import get_rate
 from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
@@ -63,7 +64,7 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
     messages += _check_alerts(config.alerts)
     for definition in registry:
         messages += _check_job(definition, config)
-    messages += _check_steps()
+    messages += _check_steps(config)
     messages += _check_job_queues(config)
     messages += _check_chunk_queues()
     messages += _check_rate_resources(config)
@@ -276,7 +277,7 @@ def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMes
         )
 
 
-def _check_steps() -> Iterator[checks.CheckMessage]:
+def _check_steps(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     for definition in steps.definitions:
         yield from check_call(f"The cost of step {definition.name!r}", definition.cost, "result")
         yield from check_call(
@@ -286,6 +287,13 @@ def _check_steps() -> Iterator[checks.CheckMessage]:
             return_codec(definition.function)
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Annotate the step with a supported type.", id="belay.E014")
+        try:
+            if definition.rate is not None:
+                get_rate(definition, config.rates)
+        except ConfigurationError as error:
+            yield checks.Error(
+                str(error), hint="The step cannot run until this is corrected.", id="belay.E024"
+            )
 
 
 def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[checks.CheckMessage]:

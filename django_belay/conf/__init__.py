@@ -279,6 +279,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         queues=queues,
         named_queues=frozenset(queues if "QUEUES" in root.values else ()),
         crons=_read_crons(root),
+        is_max_attempts_set="MAX_ATTEMPTS" in root.values,
         max_timeout_grace_s=math.inf if "SHUTDOWN_GRACE" in root.values else BaseSettings().shutdown_grace_s,
         partitions={name: one.limits.partition for name, one in queues.items() if one.limits.partition},
         autodiscover_tasks="AUTODISCOVER" not in root.values,

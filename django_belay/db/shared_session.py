@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import count
 from threading import RLock
 
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay.db.job_connections.transactions import Write, is_write, repeat_writes
@@ -39,8 +40,10 @@ class SharedSession(DjangoSession):
         with self._lock:
             self._repeat_lost_writes()
             earlier = dict(self._writes)
+            # In another thread, atomic() would open that thread's own connection.
+            is_own_thread = connections[self.alias] is self._connection
             try:
-                with super().transaction():
+                with super().transaction() if is_own_thread else nullcontext():
                     yield self
             except BaseException:
                 self._writes = earlier

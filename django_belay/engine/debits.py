@@ -65,6 +65,25 @@ def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[
         lead = 2 * (services.clock.now() - now)  # If the write made them late again, allow for the next one.
 
 
+def charge_retry(run: Run, services: Services) -> bool:
+    """Count a step's retry in the current run like a start of its job. Return false if the queue has no room."""
+    limits = services.queues.get_limits(run.job.queue)
+    if limits.rate is None:
+        return True
+    now = services.clock.now()
+    try:
+        if not services.storage.take_queue_units(
+            run.job.queue, limits.rate, limits.get_rate_key(run.job), now=now
+        ):
+            return False
+        run.charged_at = now
+        for write in confirm_start([run], services):
+            write()
+    except (StorageError, Snooze):
+        return False
+    return True
+
+
 class _Changes:
     """The net changes to the counters of one queue's rate limit."""
 

@@ -13,6 +13,10 @@ from django_belay.exceptions import LeaseLost, ProcessDied
 __all__ = ["IsolatedRun", "ProcessDied"]
 
 
+class ParkRequest:
+    """The message of ``IsolatedRun.request_park()``."""
+
+
 class IsolatedRun(Run):
     """A run whose code executes in a separate process.
 
@@ -45,6 +49,12 @@ class IsolatedRun(Run):
         """Disconnect the run from a process that has reported its outcome or exited."""
         with self._lock:
             self._connection = self._kill = None
+
+    def request_park(self) -> None:
+        """Tell the job's process to park the run if one of its steps is waiting in place."""
+        with self._lock, contextlib.suppress(OSError):
+            if self._connection is not None:
+                self._connection.send(ParkRequest())
 
     def advance_cancel(self, stage: CancelStage) -> None:
         super().advance_cancel(stage)

@@ -10,7 +10,8 @@ from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from django_belay import parsing
-from django_belay.contract.admission import Limits, Partition
+from django_belay.contract import queue_opts
+from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.encryption import Key
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.job import JSON
@@ -31,6 +32,9 @@ Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 MetaSource: TypeAlias = Callable[[], Mapping[str, JSON]]
 
 NOTIFY_MODES = ("auto", "always", "off")
+MAX_RATE_NAME = 100
+_RATE_KEYS = ("allowed", "period", "per_key")
+_INVALID_RATE = Rate(allowed=1, period_s=1)  # Replaces a limit that is reported as an error.
 DEFAULT_RETENTION: Mapping[State, timedelta] = {
     "succeeded": timedelta(days=1),
     "failed": timedelta(days=7),
@@ -92,6 +96,38 @@ def _read_step_defaults(root: Section, key: str, default: Mapping[str, Any]) -> 
     return {name: value for name, value in options.items() if value is not None}
 
 
+def _read_rates(root: Section, key: str, default: Mapping[str, Rate]) -> dict[str, Rate]:
+    """Return the rate limits of steps by name."""
+    entries, rates = root.section(key), {}
+    for name in entries.values:
+        if isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_RATE_NAME:
+            rates[name] = _read_rate(entries, name)
+        else:
+            entries.reject(name, "is not a valid name", f"Use 1 to {MAX_RATE_NAME} printable characters.")
+    return rates
+
+
+def _read_rate(entries: Section, name: str) -> Rate:
+    value = entries.values[name]
+    try:
+        if not isinstance(value, str | Mapping):
+            raise parsing.ParseError('Use a rate such as "10/s", or {"allowed": 10, "period": 1}.')
+        entry = entries.subsection(name, parsing.parse_queue_option("rate", value))
+    except parsing.ParseError as error:
+        entries.reject_value(name, value, str(error))
+        return _INVALID_RATE
+    entry.reject_unknown_keys(_RATE_KEYS)
+    opts, findings = queue_opts.parse(
+        {"rate": {key: entry.values[key] for key in _RATE_KEYS if key in entry.values}}
+    )
+    for finding in findings:
+        entry.reject(finding.path[-1], finding.message, finding.hint)
+    rate = opts.limits.rate or _INVALID_RATE
+    if not rate.allowed:
+        entry.reject_value("allowed", 0, "Allow at least one call. To stop jobs, pause their queue.")
+    return replace(rate, strict=True)
+
+
 def _read_encryption_keys(root: Section, key: str, default: tuple[Key, ...]) -> tuple[Key, ...]:
     value = root.values.get(key, default)
     if not isinstance(value, list | tuple):
@@ -148,6 +184,7 @@ class BaseSettings:
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
     step_defaults: Mapping[str, Any] = setting({}, _read_step_defaults, key="STEP_DEFAULTS")
+    rates: Mapping[str, Rate] = setting({}, _read_rates, key="RATES")
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
     meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")
@@ -158,6 +195,7 @@ class BaseSettings:
     node_name: str = setting("node", Section.text, key="NODE_NAME")
     admin_replay: bool = setting(False, Section.flag, key="ADMIN_REPLAY")
     patch_stdlib: bool = setting(True, Section.flag, key="PATCH_STDLIB")
+    is_max_attempts_set: bool = False
     max_timeout_grace_s: float = float("inf")
     partitions: Mapping[str, Partition] = field(default_factory=dict)  # By queue, as in QUEUES.
 

@@ -6,6 +6,7 @@ import math
 import random
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 
@@ -86,8 +87,12 @@ def classify_exception(
     *,
     now: datetime,
     default_backoff: Backoff | None = None,
+    is_throttling_free: bool = False,
 ) -> Outcome | None:
-    """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease."""
+    """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease.
+
+    With ``is_throttling_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt.
+    """
     error = _primary_exception(error)
     match error:
         case LeaseLost():
@@ -108,10 +113,11 @@ def classify_exception(
     if _RETRY_AT in vars(error):
         retry_at = vars(error).pop(_RETRY_AT)
         return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
-    if is_final(error, job, options):
+    is_free = is_throttling_free and all(isinstance(exc, RetryAfter) for exc in _flatten(error))
+    if is_final(error, replace(job, attempt=job.attempt - 1) if is_free else job, options):
         return Failed(error=entry)
     delay = delay_after(error, options.backoff or default_backoff, job, now=now)
-    return Retried(ready_at=now + delay, error=entry)
+    return Snoozed(until=now + delay) if is_free else Retried(ready_at=now + delay, error=entry)
 
 
 def _primary_exception(error: BaseException) -> BaseException:
@@ -164,6 +170,10 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
     return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
+
+
+def has_retry_after(error: BaseException) -> bool:
+    return any(isinstance(exc, RetryAfter) for exc in _flatten(error))
 
 
 def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:

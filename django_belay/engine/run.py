@@ -99,6 +99,7 @@ class Run:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
+        has_advanced: Whether the job recorded a new step in this run before it raised an exception.
         prefetched_steps: The step history, if the claim loop has already read it.
         parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
             place. An empty name, which stands for code outside steps, never does.
@@ -118,6 +119,7 @@ class Run:
     __slots__ = (
         "_in_user_code",
         "_lock",
+        "_pauses",
         "_process_id",
         "_sent",
         "_thread_id",
@@ -128,6 +130,7 @@ class Run:
         "claimed_at",
         "created_at",
         "definition",
+        "has_advanced",
         "has_ended",
         "in_place_s",
         "is_abandoned",
@@ -168,7 +171,7 @@ class Run:
         self._in_user_code = False
         self.pending: Interruption | None = None
         self._sent = False
-        self.has_ended = False
+        self.has_ended = self.has_advanced = False
         self.parks_until: set[str] | None = None
         self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}
@@ -181,6 +184,7 @@ class Run:
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
+        self._pauses = 0
         self.created_at = time.monotonic()
         self.cancel_reason: str = CANCEL_REQUESTED
         self.cancel_stage = CancelStage.NONE
@@ -200,6 +204,11 @@ class Run:
         """The time that does not count toward the job's timeout."""
         total_s, since = self._waited
         return total_s if since is None else total_s + time.monotonic() - since
+
+    @property
+    def elapsed_s(self) -> float:
+        """The time that has counted toward the job's timeout."""
+        return time.monotonic() - self.created_at - self.waited_s
 
     def begin(self) -> None:
         """Bind the run to the calling thread and enter job code."""
@@ -258,12 +267,17 @@ class Run:
 
     @contextmanager
     def timeout_paused(self) -> Iterator[None]:
-        """Exclude a block from the job's timeout."""
-        self.set_paused(True)
+        """Exclude a block from the job's timeout. The blocks of several tasks may overlap."""
+        self._count_pause(1)
         try:
             yield
         finally:
-            self.set_paused(False)
+            self._count_pause(-1)
+
+    def _count_pause(self, change: int) -> None:
+        with self._lock:
+            self._pauses += change
+            self.set_paused(self._pauses > 0)
 
     def set_paused(self, is_paused: bool) -> None:
         self._waited = (self.waited_s, time.monotonic() if is_paused else None)

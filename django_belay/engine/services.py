@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from django_belay.engine.clock import Clock
+from django_belay.engine.held_slots import HeldSlots
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.rollups import Recorder
@@ -74,7 +75,7 @@ class Services:
     Attributes:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
-        skips_backoffs: Whether a step's backoff in place takes no time, as in ``drain()``.
+        skips_backoffs: Whether a step's wait in place takes no time, as in ``drain()``.
         crash_test: Set by ``drain(interrupt=True)``.
         in_place_waits: Set in a worker process. Without it, every run parks.
         wake_claims: Tells the process's claim loop that a job has become ready.
@@ -91,6 +92,7 @@ class Services:
     skips_backoffs: bool = False
     crash_test: CrashTest | None = None
     in_place_waits: InPlaceWaits | None = None
+    held_slots: HeldSlots = field(default_factory=HeldSlots)
     wake_claims: Callable[[], None] = lambda: None
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 

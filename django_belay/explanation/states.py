@@ -13,7 +13,7 @@ from django.utils.translation import pgettext_lazy
 from django_belay import conf
 from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Job, JobState, Step, retrying_condition
-from django_belay.records.reserved import RETRY, SLEEP
+from django_belay.records.reserved import RETRY, SLEEP, THROTTLED
 
 #: The display states of a job that is stored as ``ready`` but is not yet due, with their labels.
 DELAYS: Final = {
@@ -26,6 +26,13 @@ DELAYS: Final = {
 STATES_BY_URGENCY: Final = (
     "failed", "running", "awaiting", "paused", "held", "ready", *DELAYS, "cancelled", "succeeded",
 )  # fmt: skip
+#: The records whose latest tells why a job is not yet due.
+WAITS_AND_WORK: Final = (
+    Q(name__startswith=SLEEP)
+    | Q(name__startswith=RETRY)
+    | Q(name__startswith=THROTTLED)
+    | ~Q(name__startswith="$")
+)
 
 
 def with_display_state(jobs: QuerySet[Any]) -> Any:
@@ -35,8 +42,7 @@ def with_display_state(jobs: QuerySet[Any]) -> Any:
     and otherwise ``scheduled``. Only these jobs cost a lookup of steps.
     """
     now = conf.clock().now()
-    sleeps_and_work = Q(name__startswith=SLEEP) | Q(name__startswith=RETRY) | ~Q(name__startswith="$")
-    latest = Step.objects.filter(sleeps_and_work, job=OuterRef("pk")).order_by("-seq").values("name")[:1]
+    latest = Step.objects.filter(WAITS_AND_WORK, job=OuterRef("pk")).order_by("-seq").values("name")[:1]
     delay = Case(
         When(retrying_condition(now), then=Value("retrying")),
         When(StartsWith(Subquery(latest), SLEEP), then=Value("sleeping")),

@@ -24,7 +24,7 @@ from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
 from .states import count_unfinished
 from .style import Style
-from .timers import find_timer
+from .timers import find_awaited_rate, find_timer
 from .times import format_elapsed, format_relative, is_infinite
 
 
@@ -105,6 +105,10 @@ class StatusSummary:
         # The end of a sleep is not the due time if the job was rescheduled, and is unreadable if another SDK stored it.
         if timer or self.job.display_state == "sleeping":
             return self.style.format(_("Sleeping until {when}."), when=when)
+        rate = None if self.job.display_state == "retrying" else find_awaited_rate(self.job)
+        if rate:
+            text = _("Waiting until {when} for rate limit {name}.")
+            return self.style.format(text, when=when, name=self.style.name(rate))
         if is_backing_off(self.job):
             text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
             return self.style.format(text, number=self.job.attempt, when=when)

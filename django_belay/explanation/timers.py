@@ -11,10 +11,11 @@ from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.inspection.retrying import is_retrying_step
 from django_belay.models import Job, Step
-from django_belay.records.reserved import RETRY, SLEEP
+from django_belay.records.reserved import RETRY, SLEEP, THROTTLED
 from django_belay.records.step_history import unwrap
 from django_belay.records.wait_record import is_same_time
 
+from .states import WAITS_AND_WORK
 from .times import parse_timestamp
 from .values import decode
 
@@ -44,6 +45,16 @@ def find_timer(job: Job) -> str | None:
     timers = Step.objects.using(job._state.db).filter(is_timer, job_id=job.pk).order_by("-seq")
     rows = timers.values("name", content=F("value"))[:MAX_TIMERS]
     return next((row["name"] for row in rows if is_due_at(row, job.ready_at)), None)
+
+
+def find_awaited_rate(job: Job) -> str | None:
+    """Return the name of the rate limit that a job parked for, unless it has since slept or finished a step."""
+    steps = Step.objects.using(job._state.db).filter(job_id=job.pk)
+    last = steps.filter(WAITS_AND_WORK).order_by("-seq").values_list("name", flat=True).first()
+    if last is None or not last.startswith(THROTTLED):
+        return None
+    value = decode(steps.filter(name=last).values_list("value", flat=True).first())
+    return value.get("rate") if isinstance(value, dict) else None
 
 
 def would_wait_again(job: Job) -> bool:

@@ -13,6 +13,7 @@ from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
 from django_belay.inspection.last_error import IsUnresolved
 from django_belay.inspection.retrying import MayRetryStep, StepRetry
+from django_belay.models import recovered_condition
 from django_belay.registry import registry
 
 #: Retries are normal. They are a problem once a job has failed this often, or this many jobs of a kind retry.
@@ -62,7 +63,8 @@ def find_failing_kinds() -> list[FailingKind]:
         jobs = jobs.filter(IsUnresolved("errors"))
     # Jobs that are due or running count too, or the problem would end whenever they are tried again.
     waiting = list(jobs.retrying(EARLIEST).values_list("pk", "kind", "queue", "attempt")[:MAX_EXAMINED])
-    running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("pk", "kind", "queue", "attempt")
+    retried = jobs.running().filter(~recovered_condition(), attempt__gt=MIN_ATTEMPTS)
+    running = retried.values_list("pk", "kind", "queue", "attempt")
     step_attempt = Case(
         When(state__in=("ready", "running", "awaiting"), then=StepRetry("pk", part="attempt"))
     )

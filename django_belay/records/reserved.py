@@ -110,6 +110,9 @@ ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its tran
 SHARING = _step("$sharing:<stage>", "The compensations that a job shares with forks.", _HIDDEN, _NOT_FORKED)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
+THROTTLED = _step(
+    "$throttled:<call>:<n>", "The job parked to wait for a step's rate limit.", _HIDDEN, _NOT_FORKED
+)
 _step("$wake:<call>", "A signal wait during a sleep. Only earlier releases wrote it.", _HIDDEN)
 
 # The names of signals, which are in their job's scope unless stated otherwise.
@@ -155,6 +158,7 @@ RESTORED_SCOPE = _scope(
     "$restored", "A job that is newer than a restored database.", kept=Lifetime.UNFINISHED
 )
 ABORTED_SCOPE = _scope("$serial", "A serial job whose line waits for its cleanup, on the journal.")
+BOOKING_SCOPE = _scope("$booking", "The last turn that a parked job has booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
 
@@ -189,6 +193,8 @@ _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
 _rate = partial(_declare, Place.RATE, kept=Lifetime.LIMIT)
 SLICE = _rate("$slice:<limit>:<key>", "The usage of a strict limit in a hundredth of its period.")
 MIRROR = _rate("$mirror:<limit>", "The part of a window's usage that slices also count.")
+PAUSE = _rate("$pause:<limit>:<key>", "A `RetryAfter` holds back the steps that have this rate limit.")
+TICKET = _rate("$ticket:<limit>:<key>", "The place of a step that waits for its rate limit.")
 _rate("$strict:<queue>", "The queue's rate limit is strict.", kept=Lifetime.QUEUE)
 _rate("$per_key:<queue>", "The queue's rate limit applies to each partition key.", kept=Lifetime.QUEUE)
 _rate("$imported:<job>:<time>", "A receipt that prevents a second import of a job.", kept=Lifetime.ALWAYS)

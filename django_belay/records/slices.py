@@ -46,7 +46,7 @@ class Slices:
     """
 
     def __init__(self, rate: Rate, queue: str, now: datetime) -> None:
-        now_ms, period_ms, width_ms = _to_ms(now), rate.period_s * 1000, rate.period_s * 10
+        now_ms, period_ms, width_ms = to_ms(now), rate.period_s * 1000, rate.period_s * 10
         lifetime_ms = period_ms + get_margin(rate) // timedelta(milliseconds=1)
         self.rate, self.bucket = rate, rate.bucket(queue)
         name = f"{'key' if rate.per_key else 'all'}:{rate.period_s}:{json.dumps(self.bucket)}"
@@ -77,7 +77,11 @@ class Slices:
         return sum(max(count, 0) for count in read(self._get_slice_bucket(key), *self.slice_range).values())
 
     def _get_slice_bucket(self, key: str) -> str:
-        return self.slice_prefix + hashlib.sha256(key.encode() if self.rate.per_key else b"").hexdigest()[:32]
+        return self.slice_prefix + hash_key(key if self.rate.per_key else "")
+
+
+def hash_key(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()[:32]
 
 
 def get_margin(rate: Rate) -> timedelta:
@@ -87,8 +91,12 @@ def get_margin(rate: Rate) -> timedelta:
 
 def get_prune_cutoff(older_than: datetime) -> int:
     """Return the ``window_start`` below which a sweep that prunes windows ``older_than`` this prunes slices."""
-    return _to_ms(older_than + RATE_TTL) - _MAX_SKEW_MS
+    return to_ms(older_than + RATE_TTL) - _MAX_SKEW_MS
 
 
-def _to_ms(timestamp: datetime) -> int:
+def to_ms(timestamp: datetime) -> int:
     return (timestamp - _EPOCH) // timedelta(milliseconds=1)
+
+
+def from_ms(milliseconds: int) -> datetime:
+    return _EPOCH + timedelta(milliseconds=milliseconds)

@@ -24,6 +24,10 @@ JOBS = """
     async def in_task():
         await acall()
 
+    @job(isolation="process")
+    def isolated():
+        call()
+
     @job
     def with_cleanup():
         try:
@@ -73,3 +77,12 @@ def test_cancellation_and_shutdown_end_a_backoff(project):
     worker.terminate()
     worker.wait(60)
     assert list_states(project)[3:6] == [("ready", [])] * 3
+
+
+def test_isolated_job_gives_up_its_slot(project):
+    defaults = {"max_attempts": 2, "backoff": [600], "wait_in_place": 600}
+    project.create(JOBS, STEP_DEFAULTS=defaults, QUEUES={"default": 2})
+    project.python("isolated.enqueue_many([{}] * 3)")
+    project.start_worker()
+    project.python("disconnected.enqueue().result(timeout=60)")
+    assert sorted(list_states(project)[:3]) == [("ready", []), ("ready", []), ("running", [])]

@@ -19,6 +19,7 @@ from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.calls.throttling import Throttles
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
@@ -57,6 +58,8 @@ class Attempt:
         caller: Runs the storage calls of async code.
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         debits: The run's rate limit debits, once it has made any.
+        throttles: The state of its steps' rate limits, once it has called such a step.
+        failed_s: The time taken by the failed attempts of its steps.
         parked_on: The waits for which the run was suspended.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         awaited_ids: The child jobs of its current waits, if the job or an ancestor is serial.
@@ -66,8 +69,8 @@ class Attempt:
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "awaited_ids", "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved",
-        "spawned_at", "started", "succeeded", "variables",
+        "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "parked_on", "root", "run",
+        "saved", "spawned_at", "started", "succeeded", "throttles", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -81,6 +84,8 @@ class Attempt:
         self.has_returned = False
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
+        self.throttles: Throttles | None = None
+        self.failed_s = 0.0
         self.parked_on: Sequence[Wait[object]] = ()
         self.awaited_ids: Collection[int] = ()
         self.saved: tuple[int, object] | None = None

@@ -29,7 +29,6 @@ from django_belay.engine.ipc import Channel
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
-from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -78,6 +77,13 @@ class Paused:
     """The argument of ``Run.set_paused()``, which a job's process sends to the worker process."""
 
     is_paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """The argument of ``HeldSlots.set_held()``, which a job's process sends to the worker process."""
+
+    served: int | None
 
 
 class IsolatedExecutor:
@@ -164,7 +170,7 @@ class IsolatedExecutor:
     def _get_process(self, run: IsolatedRun) -> _JobProcess | None:
         """Return a process that is ready for the job, or ``None`` if the job should be claimed again."""
         process = self._take_idle(run)
-        process = process or _JobProcess(self._ensure_server(), self._services.rollups, run.job.kind)
+        process = process or _JobProcess(self._ensure_server(), self._services, run.job.kind)
         try:
             if process.wait_until_ready(run, START_S / 2):
                 return process
@@ -214,6 +220,7 @@ class IsolatedExecutor:
                     is_reusable = process.receive(run)  # It replies after sending the job_finished signal.
         finally:
             run.detach()
+            self._services.held_slots.set_held(run, None)
             if is_reusable and run.pending is None:
                 process.used_at = time.monotonic()
                 self._idle.append(process)
@@ -270,11 +277,11 @@ def is_crash_suspect(job: Job) -> bool:
 class _JobProcess:
     """A worker process's connection to a newly forked process."""
 
-    def __init__(self, server: ForkServerClient, rollups: Recorder, kind: str) -> None:
+    def __init__(self, server: ForkServerClient, services: Services, kind: str) -> None:
         self.is_ready = False
         self.created_at = self.used_at = time.monotonic()
         self._server = server
-        self._rollups = rollups
+        self._services = services
         worker_socket, job_socket = socket.socketpair()
         self.connection = Connection(worker_socket.detach())
         self.connection.send(kind)
@@ -290,13 +297,15 @@ class _JobProcess:
 
     def receive(self, run: Run) -> Any:
         """Return the next message that is not a progress report. Raise ``EOFError`` if the process exits."""
-        while isinstance(message := self._read(), Counted | Paused | CancelStage):
+        while isinstance(message := self._read(), Counted | Paused | Held | CancelStage):
             if isinstance(message, Paused):
                 run.set_paused(message.is_paused)
+            elif isinstance(message, Held):
+                self._services.held_slots.set_held(run, message.served)
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
             else:
-                self._rollups.add(message.queue, message.kind, message.names, message.amount)
+                self._services.rollups.add(message.queue, message.kind, message.names, message.amount)
         return message
 
     def _read(self) -> Any:

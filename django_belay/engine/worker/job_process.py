@@ -17,13 +17,15 @@ from typing import Any, cast
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
+from django_belay.engine.held_slots import HeldSlots
+from django_belay.engine.isolation import ParkRequest
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import CancelStage, Interrupted, Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker import forks
-from django_belay.engine.worker.isolated_executor import Assignment, Counted, Paused
+from django_belay.engine.worker.isolated_executor import Assignment, Counted, Held, Paused
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
 
@@ -43,16 +45,28 @@ class _ForwardingRecorder(Recorder):
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         self.send(Counted(queue, kind, names, amount))
 
-    def send(self, message: Counted | Paused | CancelStage) -> None:
+    def send(self, message: Counted | Paused | Held | CancelStage) -> None:
         with self._lock, contextlib.suppress(OSError):
             self._connection.send(message)
+
+
+class _ForwardingSlots(HeldSlots):
+    """Reports a held slot to the worker process, which decides whether the run must park."""
+
+    def __init__(self, send: Callable[[Held], None]) -> None:
+        super().__init__()
+        self._send = send
+
+    def set_held(self, run: Run, served: int | None) -> None:
+        self._send(Held(served))
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
     """Run jobs until one does not keep its process. Return the exit code, which is 1 after an interrupt."""
     reset_signals_in_forks()
     connection = Connection(job_socket.detach())
-    services = replace(services, rollups=_ForwardingRecorder(connection))
+    recorder = _ForwardingRecorder(connection)
+    services = replace(services, rollups=recorder, held_slots=_ForwardingSlots(recorder.send))
     is_interrupted = False
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
         if extension := services.registry.get(connection.recv()).extension:
@@ -161,6 +175,8 @@ class _Inbox:
             run = Run(job, definition, claimed_at=message.claimed_at)
             self._run = run if run.definition.options.chunk is None else ChunkRun([run])
             self.messages.put((self._run, message))
+        elif isinstance(message, ParkRequest) and self._run is not None:
+            self._services.held_slots.park(self._run)
         elif isinstance(message, str) and self._run is not None:
             name, _, text = message.partition(":")
             reason = INTERRUPTIONS[name]

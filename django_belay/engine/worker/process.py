@@ -112,6 +112,7 @@ class WorkerProcess:
             watchdog=self.watchdog,
             incarnation=incarnation,
         )
+        services.held_slots.on_held = self.producer.check_held_slots
         self.producer.report_alive = self._send_status
         self.in_place_waits.has_room = self.producer.has_room
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)

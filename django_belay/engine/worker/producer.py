@@ -228,6 +228,7 @@ class Producer:
             free = self._count_free_slots()
             has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._ahead)
             if self._is_blocked() or not has_use_for_jobs:
+                self._free_held_slots()
                 self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
                 return
             started_at = time.monotonic()
@@ -241,6 +242,7 @@ class Producer:
                 self._pause(self._outage_backoff.next_s(), completions=0)
                 return
             self._end_outage()
+            self._free_held_slots()
             if self._ahead or was_ahead:
                 return  # The round has waited for slots, which may have consumed a notification.
             self._wait_after(round_, round_s=time.monotonic() - started_at)
@@ -275,6 +277,11 @@ class Producer:
         """Return whether another job could start in a queue. Any thread may call this."""
         queue_has_room = self._slots.running.get(queue, 0) < self._concurrency.get(queue, 1)
         return queue_has_room and self._slots.total < self._services.options.concurrency
+
+    def check_held_slots(self) -> None:
+        """Wake the claim loop if waiting steps hold too many slots. Any thread may call this."""
+        if self._find_excess_runs():
+            self._slots.poke()
 
     def start_due(self, *, all_: bool = False) -> None:
         """Start the queued runs, and the chunks that are full or whose gather time has passed."""
@@ -355,6 +362,35 @@ class Producer:
         """Keep a run that waits in place from holding the slot that the next job needs."""
         if self._services.in_place_waits:
             self._services.in_place_waits.park_if_full()
+
+    def _find_excess_runs(self) -> dict[str, Run]:
+        """Return the run that must give up its held slot for each queue, if that queue has due jobs."""
+        held, concurrency = self._services.held_slots, self._services.options.concurrency
+        in_process = held.find_excess(concurrency) if self._slots.total >= concurrency else None
+        found = {}
+        for name, queue in self._queues.items():
+            running, slots = self._slots.running.get(name, 0), self._concurrency.get(name, 1)
+            # Under a limit that all workers share, a process has only the slots that it has filled.
+            may_be_full = running >= slots or queue.limits.queue_limit is not None
+            run = held.find_excess(running, name) if may_be_full else None
+            run = run or (in_process if running < slots else None)
+            if run and name not in self._services.queues.paused:
+                found[name] = run
+        return found
+
+    def _free_held_slots(self) -> None:
+        """Park a run for each queue whose due jobs are waiting for held slots. See ``held_slots``."""
+        runs = self._find_excess_runs() if self._services.held_slots and not self._is_blocked() else {}
+        if not runs:
+            return
+        now = self._services.clock.now()
+        identity = ClaimRound(leased_by=self._incarnation, lease_until=now)  # It claims nothing.
+        with suppress(Unavailable):
+            _, checked = self._services.storage.ack_and_claim(
+                [], identity, demands=[], limited=list(runs), now=now
+            )
+            for run in {runs[queue] for queue in checked.claimable}:
+                self._services.held_slots.park(run)
 
     # Dividing the slots
 

@@ -41,6 +41,7 @@ from django_belay.storage.base.jobs import (
 from django_belay.storage.base.maintenance import MaintenanceStorage, SharedSweeps
 from django_belay.storage.base.marks import local, read
 from django_belay.storage.base.messages import MessageStorage
+from django_belay.storage.base.rates import RateStorage
 from django_belay.storage.base.runtime import CronRow, ForeignCronRow, NodeRow, QueueRow, RuntimeStorage
 from django_belay.storage.base.signals import SignalStorage
 from django_belay.storage.base.steps import (
@@ -117,6 +118,7 @@ class Listener(Protocol):
 class Storage(
     JobStorage,
     ClaimStorage,
+    RateStorage,
     AckStorage,
     ControlStorage,
     StepStorage,

@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from django_belay.contract.admission import Limits, window_overlap, window_start
+from django_belay.contract.admission import Limits, Rate, window_overlap, window_start
 from django_belay.contract.job import Job
 from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.exceptions import Contended
@@ -251,12 +251,11 @@ class _LimitedClaim:
         self._bookmark.add_cost(ROUND_TRIP_COST + key_count * ROW_COST)
 
 
-def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
-    """Return the parameters of ``_admit.sql`` or its sliced variant, and those that describe a partition."""
-    queue, limits = wanted.demand.queue, wanted.limits
+def rate_params(queue: str, rate: Rate | None, now: datetime) -> dict[str, Any]:
+    """Return the parameters that describe a queue's rate limit."""
     params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
-    params |= {"queue": queue, "global_limit": limits.queue_limit}
-    if rate := limits.rate:
+    params["queue"] = queue
+    if rate:
         window = window_start(now, rate.period_s)
         params |= {"bucket": rate.bucket(queue), "window": window, "previous": window - rate.period_s}
         params |= {
@@ -270,7 +269,14 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
         params |= {"mirror": slices.mirror, "mirror_offset": slices.mirror_offset}
         params["first_slice"], params["last_slice"] = slices.slice_range
         params["first_window"], params["last_window"] = slices.window_range
-        params["is_per_key"] = limits.has_key_rates
+    return params
+
+
+def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
+    """Return the parameters of ``_admit.sql`` or its sliced variant, and those that describe a partition."""
+    queue, limits = wanted.demand.queue, wanted.limits
+    params = rate_params(queue, limits.rate, now)
+    params |= {"global_limit": limits.queue_limit, "is_per_key": limits.has_key_rates}
     if partition := limits.partition:
         params |= {"field": partition.column, "key": partition.key, "index": index_name(queue, partition)}
         params["per_key"] = limits.get_key_limit(wanted.local_limit)

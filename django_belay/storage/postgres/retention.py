@@ -12,7 +12,7 @@ from django_belay.contract.state import INCOMPLETE, State
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.records import slices
-from django_belay.records.reserved import JOB_SIGNALS, Lifetime, Place, select
+from django_belay.records.reserved import JOB_SIGNALS, TICKET, Lifetime, Place, select
 from django_belay.records.retention import RetentionPolicy, is_needed
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.utils.log import get_logger
@@ -103,7 +103,11 @@ class RetentionMixin(StoreMixin):
 
     def prune_rate(self, *, older_than: datetime) -> int:
         prefixes = list(select(Place.RATE, Lifetime.LIMIT))
-        params = {"prefixes": prefixes, "expired_before": slices.get_prune_cutoff(older_than)}
+        params = {
+            "prefixes": prefixes,
+            "ticket_prefix": TICKET,
+            "expired_before": slices.get_prune_cutoff(older_than),
+        }
         return len(self.session.run("prune_rate", {**params, "older_than": int(older_than.timestamp())}))
 
     def prune_nodes(self, *, older_than: datetime) -> int:

@@ -18,6 +18,7 @@ from django_belay.storage.postgres.insert import InsertMixin
 from django_belay.storage.postgres.leases import LeaseMixin
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.storage.postgres.messages import MessageMixin
+from django_belay.storage.postgres.rates import RateMixin
 from django_belay.storage.postgres.read import ReadMixin
 from django_belay.storage.postgres.reconcile import ReconcileMixin
 from django_belay.storage.postgres.retention import RetentionMixin
@@ -40,6 +41,7 @@ class PostgresStore(
     InsertMixin,
     LeaseMixin,
     MessageMixin,
+    RateMixin,
     ReadMixin,
     ReconcileMixin,
     RetentionMixin,

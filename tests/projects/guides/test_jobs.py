@@ -385,15 +385,33 @@ def test_rate_limits(guide):
     jobs = """
         @job
         def call(shop: str = ""): ...
+
+        @job
+        def fetch_shops():
+            for shop_id in range(41):
+                fetch_orders(shop_id, 1)
     """
-    guide.open("rate-limits.md", files={"shop/ai.py": ai}, jobs=jobs, worker=False)
+    crm = """
+        from unittest.mock import Mock
+
+        statuses = [200, 429]
+
+        def put_contact(contact_id):
+            from shop.jobs import note
+
+            note(f"put {contact_id}")
+            return Mock(status_code=statuses.pop(0) if statuses else 200, headers={"Retry-After": "0"})
+    """
+    guide.open("rate-limits.md", files={"shop/ai.py": ai, "shop/crm.py": crm}, jobs=jobs, worker=False)
     guide.execute("""
         call.using(queue="mail").enqueue()
-        call.using(queue="crm").enqueue_many([{}] * 11)
+        call.using(queue="sms").enqueue_many([{}] * 11)
         call.using(queue="sync").enqueue_many([{"shop": "north"}] * 41 + [{"shop": "south"}])
     """)
     guide.project.start_worker()
     assert guide("summarize.enqueue('Long.').result(60)") == "Short."
+    guide.execute("push_contacts.enqueue([1, 2]).result(60); fetch_shops.enqueue().result(50)")
+    assert guide.notes() == ["put 1", "put 2", "put 2"]
     usage = "SELECT sum(count) FROM belay_rate WHERE bucket = %s"
     assert guide.project.sql(usage, "resource:llm_tokens") == [(120,)]
 
@@ -401,9 +419,9 @@ def test_rate_limits(guide):
         rows = guide.project.sql("SELECT started_at, input->>'shop' FROM belay_jobs WHERE queue = %s", queue)
         return sorted(started_at for started_at, key in rows if started_at and key == shop)
 
-    guide.until(lambda: list_starts("mail") and list_starts("crm")[9:] and list_starts("sync", "south"))
+    guide.until(lambda: list_starts("mail") and list_starts("sms")[9:] and list_starts("sync", "south"))
     assert guide.project.sql(usage, "queue:mail") == [(1,)]
-    for starts, allowed, period_s in (list_starts("crm"), 10, 10), (list_starts("sync", "north"), 40, 60):
+    for starts, allowed, period_s in (list_starts("sms"), 10, 10), (list_starts("sync", "north"), 40, 60):
         assert len(starts) == allowed or starts[allowed] - starts[0] >= timedelta(seconds=period_s)
 
 

@@ -216,6 +216,8 @@ class Calls:
     def end(self, error: BaseException | None = None, *, parked_on: Sequence[Wait[object]] = ()) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
         self.steps.blocks.record_ended(self.steps, all_threads=True)
+        if isinstance(error, Exception):
+            self._run.has_advanced = self.steps.has_advanced()
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):

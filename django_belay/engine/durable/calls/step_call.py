@@ -26,6 +26,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
+from django_belay.engine.debits import charge_retry
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import (
     argument_checks,
@@ -40,6 +41,8 @@ from django_belay.engine.durable.calls.sequences import (
     current_sequence,
     get_caller,
 )
+from django_belay.engine.durable.calls.step_waits import StepWait
+from django_belay.engine.durable.calls.throttling import Throttle, Throttled
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
@@ -51,13 +54,14 @@ from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import Timer
-from django_belay.engine.outcomes import delay_after
+from django_belay.engine.outcomes import delay_after, has_retry_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
+from django_belay.records.step_limits import StepLimit
 from django_belay.registry import JobOptions
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
@@ -80,6 +84,8 @@ class StepDefinition:
     ignored: set[str]
     retries: JobOptions
     given: set[str]
+    rate: str | None = None
+    rate_key: str | Callable[..., object] | None = None
 
     @cached_property
     def codec(self) -> TypeCodec:
@@ -103,6 +109,7 @@ class StepCall:
         arguments: dict[str, str],
         objects: dict[str, Argument],
         ignored: Collection[object],
+        limit: StepLimit | None,
     ) -> None:
         """Name the call, and check it against the step history.
 
@@ -110,6 +117,7 @@ class StepCall:
             arguments: The fingerprint of each argument, by parameter.
             objects: The arguments that a fingerprint does not describe fully, by parameter.
             ignored: The values of the parameters in ``ignore_args``.
+            limit: The rate limit that applies to the call.
         """
         self._ignored = ignored
         self._attempt = attempt
@@ -140,7 +148,11 @@ class StepCall:
         self._attempt_number = 1
         while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
             self._attempt_number += 1
-        self._has_returned = self._has_failed = self._has_waited = False
+        self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
+        self._attempt_started_s = 0.0
+        self._throttle = limit and Throttle(
+            attempt, limit, name, outer.parents, self._policy.options.wait_in_place
+        )
         self._nested_errors: list[BaseException] = []
         if history.unreached:  # It has a key for every call and task of earlier runs.
             history.used.update([STARTED + name], (STARTED + sequence.path for sequence in outer.chain()))
@@ -150,7 +162,9 @@ class StepCall:
 
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""
-        return self._run.waited_s + self._attempt.get_waited_s(self._name)
+        throttles = self._attempt.throttles
+        unrelated_s = throttles.get_waits_outside_s(self._name) if throttles else 0.0
+        return self._run.waited_s - unrelated_s + self._attempt.get_waited_s(self._name)
 
     @property
     def _spec(self) -> StepSpec:  # Storing this would create a reference cycle.
@@ -171,7 +185,7 @@ class StepCall:
                 while True:
                     try:
                         return self._attempt.run_step(self._name, partial(self._make_attempts, function))
-                    except _BackOff as backoff:
+                    except (_BackOff, Throttled) as backoff:
                         create_timer = self._back_off(backoff)
                     self._attempt.wait(create_timer)
             except (Exception, asyncio.CancelledError) as error:
@@ -185,7 +199,7 @@ class StepCall:
                 return self._perform(function)
             except _BackOff as backoff:
                 until = backoff.until
-                if not (self._may_wait_in_place(until) and step_retries.wait_in_place(self._attempt, until)):
+                if not (self._may_wait_in_place(until) and StepWait(self._attempt, until).run()):
                     raise
             self._has_waited = True
 
@@ -206,6 +220,8 @@ class StepCall:
             with self._attempt.in_step(sequence):
                 self._attempt.admit(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
+                if self._throttle:
+                    self._throttle.wait()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
@@ -235,7 +251,7 @@ class StepCall:
                     return await coordinator.run_step(
                         self._name, partial(self._make_attempts_async, function)
                     )
-                except _BackOff as backoff:
+                except (_BackOff, Throttled) as backoff:
                     create_timer = self._back_off(backoff)
                 await self._attempt.wait_async(create_timer)
         except (Exception, asyncio.CancelledError) as error:
@@ -251,7 +267,7 @@ class StepCall:
                 may_wait = await self._attempt.coordinator.call(
                     decide, in_job_thread=self._policy.checks_repeatability
                 )
-                if not (may_wait and await step_retries.wait_in_place_async(self._attempt, backoff.until)):
+                if not (may_wait and await StepWait(self._attempt, backoff.until).run_async()):
                     raise
             self._has_waited = True
 
@@ -273,6 +289,8 @@ class StepCall:
             with self._attempt.in_step(sequence):
                 await self._attempt.admit_async(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
+                if self._throttle:
+                    await self._throttle.wait_async()
                 return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
@@ -288,21 +306,23 @@ class StepCall:
         is_clean = not (needs_reset and needs_reset())
         reason = self._find_reason_for_new_run(is_clean) if self._has_failed else None
         if reason:
-            message = "Job %s will replay its step history before it retries step %r, because %s."
-            worker_log.info(
-                message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job)
-            )
-            # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
-            resume_at = until if self._is_alone() else self._attempt.services.clock.now()
-            self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, resume_at)
-            self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
-            self._calls.check_stop()
+            self._retry_in_new_run(reason, until)
         return is_clean and self._policy.is_short(until)
+
+    def _retry_in_new_run(self, reason: str, until: datetime) -> NoReturn:
+        message = "Job %s will replay its step history before it retries step %r, because %s."
+        worker_log.info(message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job))
+        # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
+        resume_at = until if self._is_alone() else self._attempt.services.clock.now()
+        self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, resume_at)
+        raise self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
 
     def _find_reason_for_new_run(self, are_connections_clean: bool) -> str | None:
         """Return why another attempt in this run might not start as the failed one did."""
         if not are_connections_clean:
             return "its transaction must be rolled back or its connection is broken"
+        if self._policy.may_exceed_timeout():
+            return "the attempt might not fit in the rest of the job's timeout"
         own_retries = f"{RETRY}{self._name}:"
         if not all(name.startswith(own_retries) for name in self._history.nested_in(self._name)):
             return "the step has made durable calls"
@@ -313,11 +333,12 @@ class StepCall:
             return "the step can reach a file, a model instance or other data that it may have changed"
         return None
 
-    def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
+    def _back_off(self, backoff: _BackOff | Throttled) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
         self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, backoff.until)
         if self._is_alone():
-            self._calls.request_stop(Snooze(backoff.until))
+            suspension = path_checks.RetryInNewRun if isinstance(backoff, Throttled) else Snooze
+            self._calls.request_stop(suspension(backoff.until))
             self._calls.check_stop()
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
@@ -518,6 +539,11 @@ class StepCall:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
+            services = self._attempt.services
+            if self._owes_queue_units and not charge_retry(self._run, services):
+                self._retry_in_new_run("its queue's rate limit has no room", services.clock.now())
+        self._owes_queue_units = False
+        self._attempt_started_s = self._run.elapsed_s
 
     def _note_nested_error(self, error: Exception) -> None:
         if self._outer.step and self._attempt.services.options.step_defaults:
@@ -539,6 +565,9 @@ class StepCall:
         """Record a failed attempt and back off, unless the failure is final."""
         options, services = self._policy.options, self._attempt.services
         job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
+        backoff = options.backoff or services.options.backoff
+        if self._throttle and has_retry_after(error):
+            self._throttle.pause(delay_after(error, backoff, job, now=services.clock.now()))
         if self._has_returned or self._calls.stop:
             return
         if not self._policy.allows_retry(error, job, self._outer, self._nested_errors):
@@ -547,7 +576,7 @@ class StepCall:
         if self._calls.is_recorded(error):
             return
         now = services.clock.now()
-        delay = delay_after(error, options.backoff or services.options.backoff, job, now=now)
+        delay = delay_after(error, backoff, job, now=now)
         until = now + delay
         with self._run.engine():
             cause = self._calls.backoffs.note_error(self._name, error)
@@ -566,7 +595,8 @@ class StepCall:
             extra=job_log_fields(self._run.job),
         )
         self._attempt_number += 1
-        self._has_failed = True
+        self._attempt.failed_s += self._run.elapsed_s - self._attempt_started_s
+        self._has_failed = self._owes_queue_units = True
         self._has_waited = False
         raise _BackOff(until)
 

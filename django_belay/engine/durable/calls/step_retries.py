@@ -6,9 +6,7 @@ job is suspended, and a new run replays its way back to the step, which also reb
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
@@ -22,8 +20,8 @@ from django_belay.registry import JobOptions
 
 #: The exceptions that are an expected result instead of a failure. Default attempts don't apply to them.
 expected_errors: set[type[Exception]] = {SignalTimeout}
-#: How often a backoff in place checks whether the job has been cancelled or the worker is stopping.
-CHECK_INTERVAL_S = 0.5
+#: Default attempts continue in a run until the failed ones have taken this share of the time that it has left.
+MAX_FAILED_SHARE = 0.1
 
 
 class RetryPolicy:
@@ -68,6 +66,16 @@ class RetryPolicy:
             return False
         return _find_origins(error).isdisjoint(map(id, nested_errors))
 
+    def may_exceed_timeout(self) -> bool:
+        """Return whether a default attempt might time out in this run, although it would fit in a new one."""
+        run = self._attempt.run
+        timeout_s = run.definition.options.timeout
+        is_enforced = not self._attempt.services.skips_backoffs
+        if timeout_s is None or not (self.has_default_attempts and is_enforced):
+            return False
+        left_s = timeout_s - run.elapsed_s
+        return self._attempt.failed_s > MAX_FAILED_SHARE * left_s or (self.options.timeout or 0) > left_s
+
     def is_short(self, until: datetime) -> bool:
         """Return whether a backoff is short enough to be spent in place."""
         limit_s = self.options.wait_in_place or 0
@@ -83,41 +91,3 @@ def _find_origins(error: BaseException) -> set[int]:
             pending += [other for other in (one.__cause__, one.__context__) if other is not None]
             pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
     return found
-
-
-def wait_in_place(attempt: Attempt, until: datetime) -> bool:
-    """Block until a backoff has ended. Return false if the job must be suspended instead."""
-    for delay_s in _split_backoff(attempt, until):
-        if _must_stop(attempt):
-            return False
-        with attempt.run.timeout_paused():
-            time.sleep(delay_s)
-    return True
-
-
-async def wait_in_place_async(attempt: Attempt, until: datetime) -> bool:
-    for delay_s in _split_backoff(attempt, until):
-        if await attempt.coordinator.call(lambda: _must_stop(attempt)):
-            return False
-        with attempt.run.timeout_paused():
-            await asyncio.sleep(delay_s)
-    return True
-
-
-def _split_backoff(attempt: Attempt, until: datetime) -> Iterator[float]:
-    if attempt.services.skips_backoffs:
-        return
-    left_s = (until - attempt.services.clock.now()).total_seconds()
-    deadline = time.monotonic() + left_s
-    while left_s > 0:
-        yield min(left_s, CHECK_INTERVAL_S)
-        left_s = deadline - time.monotonic()
-
-
-def _must_stop(attempt: Attempt) -> bool:
-    """Return whether the run or the worker is stopping. As before a step, this can raise an ``Interrupt``."""
-    with attempt.run.engine():
-        attempt.steps.check_status()
-    waits = attempt.services.in_place_waits
-    is_shutting_down = waits is not None and waits.is_closed
-    return is_shutting_down or attempt.steps.is_cancel_requested or attempt.calls.stop is not None

@@ -231,6 +231,12 @@ class Steps(StepCosts):
         is_at_risk = name in self._rollbacks and (self._uncommitted[name] or self._is_rolled_back(name))
         return name in self.history.steps and not is_at_risk
 
+    def has_advanced(self) -> bool:
+        """Return whether this run has recorded the result of a step that later runs will skip."""
+        history = self._history
+        names = [] if history is None else list(history.steps)[history.loaded :]
+        return any(not is_reserved(name) and self.survives_rollback(name) for name in names)
+
     def record_block_result(self, record: str, result: BlockResult) -> None:
         """Record how the block of a tentative record has ended, even if the run must stop."""
         step = NewStep(name=get_ended_step(record), value=envelope.encode(result.value))

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache
 
 from django_belay.contract.actions import Action
-from django_belay.contract.admission import Limits
+from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import JSON, Job, Lease
 from django_belay.exceptions import Contended
 from django_belay.records.messages import Inbox
+from django_belay.records.slices import to_ms
+from django_belay.records.step_limits import Refusal, StepLimit
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
 from django_belay.storage.base.writes import Entry
 from django_belay.storage.journal.legacy.actions import call_released_operations
@@ -68,6 +70,36 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
             raise Contended(str(error)) from error
 
+    def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
+        try:
+            return super().take_queue_units(queue, rate, key, now=now)
+        except UnknownOperation:
+            return False  # The job parks, and its next claim is counted.
+
+    def take_step_unit(
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+    ) -> Refusal | None:
+        try:
+            return super().take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
+        except UnknownOperation:
+            _warn_of_older_owner("steps with a rate limit")
+            return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
+
+    def book_turn(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime:
+        try:
+            return super().book_turn(limit, ticket, job_id, earliest=earliest, length=length, now=now)
+        except UnknownOperation:
+            return earliest
+
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         results = call_released_operations(self, action, job_ids, now)
         return super().control(action, job_ids, now=now) if results is None else results
@@ -117,7 +149,7 @@ class OlderOwnerFallbacks(JournalOperations):
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         with suppress(UnknownOperation):
             return super().find_needing_cleanup(since=since, limit=limit)
-        _warn_of_older_owner()
+        _warn_of_older_owner("the compensations of ctx.on_abort()")
         with suppress(UnknownOperation):
             return self.find_needing_replay(since=since, limit=limit)
         return []  # The cleanup waits for an owner that runs a newer version.
@@ -152,8 +184,9 @@ def _warn_of_unfair_owner(queue: str) -> None:
 
 
 @cache
-def _warn_of_older_owner() -> None:
+def _warn_of_older_owner(work: str) -> None:
     get_logger("django_belay.journal").warning(
-        "The journal's owner runs an earlier release, so the compensations of ctx.on_abort() cannot run. "
-        "Restart the owner. One that was started automatically is a 'belay_journal serve' process."
+        "The journal's owner runs an earlier release, so %s cannot run. "
+        "Restart the owner. One that was started automatically is a 'belay_journal serve' process.",
+        work,
     )

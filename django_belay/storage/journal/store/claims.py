@@ -25,7 +25,8 @@ from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
 from django_belay.exceptions import BelayError
 from django_belay.records import slices
-from django_belay.records.reserved import Lifetime, Place, select
+from django_belay.records.reserved import TICKET, Lifetime, Place, select
+from django_belay.records.step_limits import get_ticket_expiry_ms
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -187,7 +188,7 @@ class ClaimOperations(Operations):
         now: datetime,
     ) -> list[Job]:
         take, rate, partition = demand.take, limits.rate, limits.partition
-        get_room = _build_rate_admission(txn, demand, rate)
+        get_room = build_rate_admission(txn, demand, rate)
         if limits.queue_limit is not None:
             running = txn.indexes.list_leased(demand.queue, txn.now_ms)
             take = admit_under_global_limit(limits.queue_limit, len(running), demand=take)
@@ -212,7 +213,7 @@ class ClaimOperations(Operations):
             counters = slices.Slices(rate, demand.queue, txn.now)
             for key, count in Counter(limits.get_rate_key(job) for job in jobs).items():
                 for bucket, window in counters.list_counters(key):
-                    _debit(txn, bucket, window, count * rate.estimate)
+                    add_to_counter(txn, bucket, window, count * rate.estimate)
         return jobs
 
     @write(repeatable=True)
@@ -351,26 +352,29 @@ class ClaimOperations(Operations):
 
     @atomic("debit_rate")
     def debit_rate(self, txn: Transaction, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        _debit(txn, bucket, window_start(now, period_s), amount)
+        add_to_counter(txn, bucket, window_start(now, period_s), amount)
 
     @atomic("debit_rate")
     def debit_counters(
         self, txn: Transaction, debits: Sequence[tuple[str, int, int]], *, now: datetime
     ) -> None:
         for bucket, window, amount in debits:
-            _debit(txn, bucket, window, amount)
+            add_to_counter(txn, bucket, window, amount)
 
     @atomic("prune_rate")
     def prune_rate(self, txn: Transaction, *, older_than: datetime) -> int:
         """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
 
         Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
-        Slices and mirrors are deleted once they have expired.
+        Slices, mirrors, pauses and tickets are deleted once they have expired.
         """
         cutoff = int(older_than.timestamp())
         buckets: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         for key, row in txn.table("rate"):
-            buckets[row["bucket"]].append((row["window_start"], key))
+            start = row["window_start"]
+            if row["bucket"].startswith(TICKET):
+                start = get_ticket_expiry_ms(start, row["count"])
+            buckets[row["bucket"]].append((start, key))
         old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
         expired_before = slices.get_prune_cutoff(older_than)
         for bucket, windows in buckets.items():
@@ -420,7 +424,7 @@ def _skip_unsupported(txn: Transaction, row: Row) -> bool:
     return True
 
 
-def _build_rate_admission(txn: Transaction, demand: Demand, rate: Rate | None) -> Callable[[str], int]:
+def build_rate_admission(txn: Transaction, demand: Demand, rate: Rate | None) -> Callable[[str], int]:
     """Return a function that says how many of the demanded jobs the rate limit admits for a partition key."""
     if rate is None:
         return lambda key: demand.take
@@ -439,7 +443,7 @@ def _get_count(txn: Transaction, bucket: str, window: int) -> int:
     return 0 if row is None else int(row["count"])
 
 
-def _debit(txn: Transaction, bucket: str, window: int, amount: int) -> None:
+def add_to_counter(txn: Transaction, bucket: str, window: int, amount: int) -> None:
     """Add ``amount``, which may be negative, to a rate limit counter (§6)."""
     count = debit(_get_count(txn, bucket, window), amount)
     txn.put("rate", rate_key(bucket, window), {"bucket": bucket, "window_start": window, "count": count})

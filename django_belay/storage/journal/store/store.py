@@ -33,6 +33,7 @@ from .messages import MessageOperations
 from .notify import LocalListener, Notifier
 from .operations import locked
 from .outbox import OutboxOperations
+from .rates import RateOperations
 from .restored import list_marked
 from .retention import prune_jobs, prune_on_startup
 from .runtime import RuntimeOperations
@@ -50,6 +51,7 @@ class JournalOperations(
     ClaimOperations,
     ControlOperations,
     InsertOperations,
+    RateOperations,
     RuntimeOperations,
     MessageOperations,
     OutboxOperations,

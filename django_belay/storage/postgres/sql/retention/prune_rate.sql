@@ -1,6 +1,6 @@
 -- prune_rate · contract §6, §8.7 · sequential scan (one day of windows per bucket), belay_rate primary key
 -- Keep each bucket's two newest windows. With a long period they still count, however old they are.
--- Slices and mirrors have a far higher window_start, and none is needed after it has expired.
+-- Slices, mirrors, pauses and tickets have a far higher window_start, and none is needed after it has expired.
 WITH old AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
    WHERE r.window_start < %(older_than)s::bigint
@@ -13,7 +13,9 @@ WITH old AS (
 ),
 expired AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
-   WHERE r.bucket ^@ ANY(%(prefixes)s::text[]) AND r.window_start < %(expired_before)s::bigint
+   WHERE r.bucket ^@ ANY(%(prefixes)s::text[])
+     AND CASE WHEN r.bucket ^@ %(ticket_prefix)s::text THEN {ticket_expiry}
+              ELSE r.window_start END < %(expired_before)s::bigint
    LIMIT 200000
      FOR UPDATE SKIP LOCKED
 )

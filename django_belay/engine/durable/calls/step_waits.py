@@ -1,0 +1,81 @@
+"""Wait in place before an attempt of a step. To the rest of the job, the step only seems to take longer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from concurrent import futures
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+
+#: How often a wait checks whether the job has been cancelled or the worker is stopping.
+CHECK_INTERVAL_S = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class StepWait:
+    """A backoff, or a wait for a rate limit.
+
+    Attributes:
+        served: See ``HeldSlots.hold()``.
+        keeps_slot: Whether to continue even if other jobs need the slot.
+    """
+
+    attempt: Attempt
+    until: datetime
+    served: int = 0
+    keeps_slot: bool = False
+
+    def run(self) -> bool:
+        """Block until the wait has ended. Return false if the job must be suspended instead."""
+        with self._hold_slot() as park_request:
+            for delay_s in self._split():
+                if self._must_stop():
+                    return False
+                with self.attempt.run.timeout_paused(), self.attempt.run.engine():
+                    futures.wait([park_request], delay_s)
+                if park_request.done():
+                    return False
+        return True
+
+    async def run_async(self) -> bool:
+        with self._hold_slot() as park_request:
+            awaitable = asyncio.wrap_future(park_request)
+            for delay_s in self._split():
+                if await self.attempt.coordinator.call(self._must_stop):
+                    return False
+                with self.attempt.run.timeout_paused():
+                    await asyncio.wait([awaitable], timeout=delay_s)
+                if park_request.done():
+                    return False
+        return True
+
+    def _hold_slot(self) -> AbstractContextManager[futures.Future[None]]:
+        if self.keeps_slot:
+            return nullcontext(futures.Future())
+        return self.attempt.services.held_slots.hold(self.attempt.run, self.served)
+
+    def _split(self) -> Iterator[float]:
+        services = self.attempt.services
+        if services.skips_backoffs:
+            return
+        left_s = (self.until - services.clock.now()).total_seconds()
+        deadline = time.monotonic() + left_s
+        while left_s > 0:
+            yield min(left_s, CHECK_INTERVAL_S)
+            left_s = deadline - time.monotonic()
+
+    def _must_stop(self) -> bool:
+        """Return whether the run or the worker is stopping. As before a step, this can raise an ``Interrupt``."""
+        attempt = self.attempt
+        with attempt.run.engine():
+            attempt.steps.check_status()
+        waits = attempt.services.in_place_waits
+        is_shutting_down = waits is not None and waits.is_closed
+        return is_shutting_down or attempt.steps.is_cancel_requested or attempt.calls.stop is not None

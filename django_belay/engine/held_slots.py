@@ -1,0 +1,79 @@
+"""Keep steps that wait in place, for a backoff or a rate limit, from taking the slots that other jobs need.
+
+Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held.
+The claim loop finds out whether jobs are due, and parks one run at a time.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+from django_belay.engine.isolation import IsolatedRun
+from django_belay.engine.run import Run
+
+
+class HeldSlots:
+    """The runs of one process that hold their slots. Any thread may use it.
+
+    Attributes:
+        on_held: Called when a run has started to hold its slot.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._held: dict[Run, int] = {}  # The value of ``served`` for each run, oldest wait first.
+        self._park_requests: dict[Run, list[Future[None]]] = {}
+        self.on_held: Callable[[], None] = lambda: None
+
+    def __bool__(self) -> bool:
+        return bool(self._held)
+
+    @contextmanager
+    def hold(self, run: Run, served: int) -> Iterator[Future[None]]:
+        """Hold a slot, and yield a future that completes if the run must park instead.
+
+        ``served`` is the number of calls that the awaited rate limit has admitted in this run.
+        """
+        request: Future[None] = Future()
+        with run.uninterrupted(), self._lock:
+            self._park_requests.setdefault(run, []).append(request)
+            self.set_held(run, served)
+        try:
+            yield request
+        finally:
+            with run.uninterrupted(), self._lock:
+                self._park_requests[run].remove(request)
+                if not self._park_requests[run]:
+                    del self._park_requests[run]
+                    self.set_held(run, None)
+
+    def set_held(self, run: Run, served: int | None) -> None:
+        """Count a run's slot as held or, with ``None``, stop counting it."""
+        if served is None:
+            self._held.pop(run, None)
+        else:
+            self._held[run] = served
+            self.on_held()
+
+    def find_excess(self, slots: int, queue: str | None = None) -> Run | None:
+        """If more than half of the slots of a queue or the process are held, return the run to park first.
+
+        That is the one that has had the longest turn under a rate limit, or else the last to start waiting.
+        """
+        held = self._held.copy()
+        runs = [run for run in reversed(held) if queue in (None, run.job.queue)]
+        return max(runs, key=held.__getitem__) if len(runs) > math.ceil(slots / 2) else None
+
+    def park(self, run: Run) -> None:
+        """End all of a run's current waits."""
+        self._held.pop(run, None)
+        if isinstance(run, IsolatedRun):
+            run.request_park()
+        with self._lock:
+            for request in self._park_requests.get(run, ()):
+                if not request.done():
+                    request.set_result(None)

@@ -1,0 +1,109 @@
+"""The stored state of the rate limits of steps, and the arithmetic that says when one has room.
+
+Each limit has four kinds of records, and a limit per key has them for each key:
+
+- *Slices* count the calls, as for a queue's strict limit. They alone keep the calls within the limit.
+- A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
+- A *ticket* gives a waiting caller its place. A call may start only if that leaves a unit for each earlier ticket.
+  The ticket's number is its ``window_start``, and ``count`` is the number of seconds after which it expires.
+- The last *booking* is the end of the turns that parked jobs have been given. The next turn starts there, so
+  that these jobs resume no faster than the limit can serve them. A booking lapses when its job has finished,
+  because a backlog that was cancelled must not delay the next one.
+
+PostgreSQL evaluates the same rules in ``take_step_unit.sql`` and ``book_turn.sql``.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from django_belay.contract.admission import Rate
+from django_belay.records.reserved import PAUSE, TICKET
+from django_belay.records.slices import Slices, from_ms, get_margin, to_ms
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class StepLimit:
+    """An entry of ``RATES``, for one key. With an empty ``key_hash``, its names are the prefixes of all keys'."""
+
+    name: str
+    allowed: int
+    period_s: int
+    key_hash: str
+
+    @property
+    def identity(self) -> str:
+        return f"{json.dumps(self.name)}:{self.key_hash}"
+
+    @property
+    def pause_bucket(self) -> str:
+        return PAUSE + self.identity
+
+    @property
+    def ticket_bucket(self) -> str:
+        return TICKET + self.identity
+
+    @property
+    def rate(self) -> Rate:
+        return Rate(allowed=self.allowed, period_s=self.period_s, resource=f"step:{self.name}", strict=True)
+
+    @property
+    def max_start_delay(self) -> timedelta:
+        """How long after taking a unit the step may start. The rest of the margin is left for its request."""
+        return get_margin(self.rate) / 2
+
+    @property
+    def cycle(self) -> timedelta:
+        """The longest time for which a unit counts: the period, the width of a slice and the margins."""
+        return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) + self.max_start_delay
+
+    def get_slice(self, taken_at: datetime) -> tuple[str, int]:
+        """Return the ``bucket`` and ``window_start`` of the row that counts a unit."""
+        slices = Slices(self.rate, "", taken_at + self.max_start_delay)
+        return slices.slice_prefix + self.key_hash, slices.slice
+
+    def get_slice_range(self, now: datetime) -> tuple[int, int]:
+        return Slices(self.rate, "", now).slice_range
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Refusal:
+    """The state of a limit that has no unit for a caller. Times are Unix times in milliseconds.
+
+    Attributes:
+        slices: When each slice stops counting, and its units, in that order of time.
+        ahead: The number of earlier tickets.
+        paused_until: The end of the pause, or 0.
+    """
+
+    slices: list[tuple[int, int]]
+    ahead: int
+    paused_until: int
+
+    def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
+        """Return when the limit will have room for ``units`` calls, after one for each earlier ticket."""
+        cycles, position = divmod(self.ahead + units - 1, limit.allowed)
+        free = limit.allowed - sum(count for _, count in self.slices)
+        free_at = 0
+        for expires_at, count in self.slices:
+            if free > position:
+                break
+            free += count
+            free_at = expires_at
+        return max(now, from_ms(max(free_at, self.paused_until))) + cycles * limit.cycle
+
+
+def make_ticket(job_id: int, now: datetime) -> int:
+    """Return a ticket's number. Callers that happen to get the same one share a place."""
+    return to_ms(now) * 1000 + job_id % 1000
+
+
+def get_ticket_lifetime_s(ticket: int, expires_at: datetime) -> int:
+    return math.ceil((to_ms(expires_at) - ticket // 1000) / 1000)
+
+
+def get_ticket_expiry_ms(ticket: int, lifetime_s: int) -> int:
+    return ticket // 1000 + lifetime_s * 1000

@@ -1,0 +1,80 @@
+"""Read the current use of the limits in ``RATES``, for the admin and ``belay_stats``. Internal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from django.db.models import Count, Max, Sum
+
+from django_belay import conf
+from django_belay.contract.admission import Rate
+from django_belay.failures import stored_jobs
+from django_belay.models import RateWindow, Signal
+from django_belay.records.reserved import BOOKING_SCOPE
+from django_belay.records.slices import from_ms, to_ms
+from django_belay.records.step_limits import StepLimit, get_ticket_expiry_ms
+
+__all__: list[str] = []
+
+#: The number of keys whose bookings are read.
+MAX_BOOKINGS = 500
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RateUsage:
+    """The state of one limit. Keys are stored only as hashes.
+
+    Attributes:
+        used: The calls in the last period. For a limit per key, those of the busiest key.
+        waiting: The callers that are next in line. Jobs that are parked until a later turn are not included.
+        booked_until: When the last of those turns ends.
+        paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
+        paused_until: When the last of those pauses ends.
+    """
+
+    name: str
+    rate: Rate
+    used: int
+    waiting: int
+    booked_until: datetime | None
+    paused_keys: int
+    paused_until: datetime | None
+
+
+def read_usage(now: datetime) -> list[RateUsage]:
+    """Return the state of each limit, ordered by name."""
+    return [_read_limit(name, rate, now) for name, rate in sorted(conf.get().rates.items())]
+
+
+def _read_limit(name: str, rate: Rate, now: datetime) -> RateUsage:
+    limit = StepLimit(name=name, allowed=rate.allowed, period_s=rate.period_s, key_hash="")
+    rows = RateWindow.objects.using(stored_jobs().db)
+    slice_prefix, _ = limit.get_slice(now)
+    slices = rows.filter(
+        bucket__startswith=slice_prefix, window_start__range=limit.get_slice_range(now), count__gt=0
+    )
+    by_key = slices.values("bucket").annotate(units=Sum("count")).order_by("-units")
+    tickets = rows.filter(bucket__startswith=limit.ticket_bucket).values_list("window_start", "count")
+    pauses = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now))
+    pause = pauses.aggregate(keys=Count("bucket", distinct=True), until=Max("window_start"))
+    return RateUsage(
+        name=name,
+        rate=rate,
+        used=by_key.values_list("units", flat=True).first() or 0,
+        waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets),
+        booked_until=_read_last_booking(limit, now),
+        paused_keys=pause["keys"],
+        paused_until=pause["until"] and from_ms(pause["until"]),
+    )
+
+
+def _read_last_booking(limit: StepLimit, now: datetime) -> datetime | None:
+    jobs = stored_jobs()
+    signals = Signal.objects.using(jobs.db).filter(scope=BOOKING_SCOPE, name__startswith=limit.identity)
+    payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
+    ends = {
+        booking["job"]: from_ms(booking["until"]) for booking in payloads if booking["until"] > to_ms(now)
+    }
+    unfinished = jobs.filter(pk__in=ends, finished_at=None).values_list("pk", flat=True)
+    return max((ends[job_id] for job_id in unfinished), default=None)

@@ -1,0 +1,94 @@
+"""Take units of a rate limit for a running job. See ``records.step_limits``."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from django_belay.contract.admission import Rate
+from django_belay.records.reserved import BOOKING_SCOPE
+from django_belay.records.slices import Slices
+from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_expiry_ms
+from django_belay.storage.base import Demand
+from django_belay.storage.base.marks import write
+
+from . import transitions
+from .claims import add_to_counter, build_rate_admission
+from .memory import rate_key
+from .operations import Operations, atomic
+from .timestamps import floor_ms, to_datetime
+from .transaction import Transaction
+
+
+class RateOperations(Operations):
+    def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
+        return self.debit_if_room(queue, rate, key, strict=rate.strict, per_key=rate.per_key, now=now)
+
+    @write(repeatable=True)
+    @atomic("debit_rate")
+    def debit_if_room(
+        self,
+        txn: Transaction,
+        queue: str,
+        rate: Rate,
+        key: str,
+        *,
+        strict: bool,
+        per_key: bool,
+        now: datetime,
+    ) -> bool:
+        """The RPC form of :meth:`take_queue_units`. An encoded ``Rate`` has no flags."""
+        rate = replace(rate, strict=strict, per_key=per_key)
+        get_room = build_rate_admission(txn, Demand(queue=queue, take=1), rate)
+        if not get_room(key):
+            return False
+        for bucket, window in Slices(rate, queue, now).list_counters(key):
+            add_to_counter(txn, bucket, window, rate.estimate)
+        return True
+
+    @atomic("debit_rate")
+    def take_step_unit(
+        self, txn: Transaction, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+    ) -> Refusal | None:
+        read = txn.memory.read_counts
+        bucket, current_slice = limit.get_slice(now)
+        counts = read(bucket, *limit.get_slice_range(now))
+        slices = [(expires_at, count) for expires_at, count in counts.items() if count > 0]
+        tickets = read(limit.ticket_bucket, 0, ticket - 1)
+        ahead = sum(get_ticket_expiry_ms(*earlier) > txn.now_ms for earlier in tickets.items())
+        paused_until = max(read(limit.pause_bucket, txn.now_ms + 1, sys.maxsize), default=0)
+        if paused_until or sum(count for _, count in slices) + ahead >= limit.allowed:
+            row = {"bucket": limit.ticket_bucket, "window_start": ticket, "count": lifetime_s}
+            txn.put("rate", rate_key(limit.ticket_bucket, ticket), row)
+            return Refusal(slices=slices, ahead=ahead, paused_until=paused_until)
+        add_to_counter(txn, bucket, current_slice, 1)
+        _delete_ticket(txn, limit, ticket)
+        return None
+
+    @atomic("debit_rate")
+    def book_turn(
+        self,
+        txn: Transaction,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime:
+        _delete_ticket(txn, limit, ticket)
+        start = to_datetime(floor_ms(earliest))
+        last = txn.table_row("signals", transitions.signal_key(BOOKING_SCOPE, limit.identity))
+        if last and last["payload"]["job"] in txn.indexes.open:
+            start = max(start, to_datetime(int(last["payload"]["until"])))
+        booking = {"job": job_id, "until": floor_ms(start + length)}
+        transitions.write_signal(txn, BOOKING_SCOPE, limit.identity, booking)
+        return start
+
+
+def _delete_ticket(txn: Transaction, limit: StepLimit, ticket: int) -> None:
+    key = rate_key(limit.ticket_bucket, ticket)
+    if txn.table_row("rate", key):
+        txn.drop("rate", key)

@@ -1,0 +1,76 @@
+"""Take units of a rate limit for a running job, in one round trip."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from django_belay.contract.admission import Limits, Rate
+from django_belay.contract.names import resource_lock
+from django_belay.records.reserved import BOOKING_SCOPE
+from django_belay.records.slices import from_ms, to_ms
+from django_belay.records.step_limits import Refusal, StepLimit
+from django_belay.storage.postgres.claims import MAX_WAIT_MS, lock_queue, rate_params
+from django_belay.storage.postgres.session import Reply, StoreMixin, Transaction, atomically
+
+
+class RateMixin(StoreMixin):
+    def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
+        params = rate_params(queue, rate, now)
+        params |= {"take": 1, "global_limit": None, "is_per_key": rate.per_key, "key": key, "now": now}
+        wait_ms = None if self.session.is_joined() else MAX_WAIT_MS
+
+        def operation(transaction: Transaction) -> Reply:
+            lock_queue(transaction, queue, Limits(rate=rate), wait_ms=wait_ms)
+            return transaction.send("take_queue_units_sliced" if rate.strict else "take_queue_units", params)
+
+        return bool(atomically(self.session, operation, retry_lock_timeout=False)())
+
+    def take_step_unit(
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+    ) -> Refusal | None:
+        bucket, current_slice = limit.get_slice(now)
+        first_slice, last_slice = limit.get_slice_range(now)
+        params = {
+            "resource_lock": resource_lock(bucket),
+            "allowed": limit.allowed,
+            "bucket": bucket,
+            "slice": current_slice,
+            "first_slice": first_slice,
+            "last_slice": last_slice,
+            "pause_bucket": limit.pause_bucket,
+            "ticket_bucket": limit.ticket_bucket,
+            "ticket": ticket,
+            "lifetime_s": lifetime_s,
+            "now_ms": to_ms(now),
+        }
+        _, rows = self.session.run_together(["lock_resource", "take_step_unit"], params)
+        if not rows:
+            return None
+        [(expiries, counts, ahead, paused_until)] = rows
+        return Refusal(
+            slices=list(zip(expiries, counts, strict=True)), ahead=ahead, paused_until=paused_until
+        )
+
+    def book_turn(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime:
+        length_ms = length // timedelta(milliseconds=1)
+        params = {
+            "scope": BOOKING_SCOPE,
+            "name": limit.identity,
+            "ticket_bucket": limit.ticket_bucket,
+            "ticket": ticket,
+            "booked_by": job_id,
+            "earliest_ms": to_ms(earliest),
+            "length_ms": length_ms,
+            "now": now,
+        }
+        [(until_ms,)] = self.session.run("book_turn", params)
+        return from_ms(until_ms - length_ms)

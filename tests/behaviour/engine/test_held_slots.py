@@ -1,0 +1,131 @@
+"""Steps that wait in place, for a backoff or a rate limit, in a worker process."""
+
+import asyncio
+import threading
+from collections import Counter
+
+import pytest
+
+from django_belay import current_step, step
+from django_belay.contract.admission import Limits, Rate
+from django_belay.engine.options import QueueOptions
+from django_belay.engine.run import current_run
+from django_belay.exceptions import StepTimeout
+from tests.behaviour.supervised import eventually
+from tests.behaviour.workbench import Workbench
+
+RATES = {"crm": Rate(allowed=1, period_s=100, strict=True), "fast": Rate(allowed=4, period_s=1, strict=True)}
+LONG = {"max_attempts": 2, "backoff": [600], "wait_in_place": 6000}
+
+
+def backs_off():
+    step(name="fail")(lambda: 1 / 0)()
+
+
+async def backs_off_in_tasks():
+    @step
+    async def fail():
+        raise ConnectionError
+
+    await asyncio.gather(fail(), fail())
+
+
+def is_throttled():
+    for _ in range(2):
+        step(name="fetch", rate="crm")(lambda: None)()
+
+
+async def is_throttled_in_tasks():
+    @step(rate="crm")
+    async def fetch():
+        pass
+
+    await asyncio.gather(fetch(), fetch(), fetch())
+
+
+FIVE = {"queues": {"default": QueueOptions(limit=5)}}
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "queue"),
+    [
+        *(
+            (one, FIVE, "default")
+            for one in (backs_off, backs_off_in_tasks, is_throttled, is_throttled_in_tasks)
+        ),
+        (backs_off, {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}}, "default"),
+        (backs_off, {"queues": dict.fromkeys(("default", "mail"), QueueOptions()), "concurrency": 5}, "mail"),
+    ],
+)
+def test_waits_hold_half_of_the_slots_only_while_other_jobs_are_due(make_child, function, options, queue):
+    worker, release = make_child(function, step_defaults=LONG, rates=RATES, **options), threading.Event()
+    worker.bench.define(lambda: release.wait(60), "healthy")
+    waiting = [worker.add() for _ in range(5)]
+    worker.start()
+    eventually(lambda: len(worker.bench.services.held_slots._held) == 5)
+    worker.wait_for_claim_loop()
+    assert Counter(map(worker.state, waiting)) == {"running": 5}
+
+    healthy = [worker.add(queue, kind="healthy") for _ in range(4)]
+    eventually(lambda: Counter(map(worker.state, healthy))["running"] >= 2)
+    worker.wait_for_claim_loop()
+    eventually(lambda: Counter(map(worker.state, waiting)) == {"running": 3, "ready": 2})
+    release.set()
+
+
+@pytest.mark.slow
+def test_short_wait_for_a_limit_needs_no_replay(make_child):
+    runs, starts = [], []
+
+    def main():
+        runs.append(1)
+        for _ in range(3):
+            step(name="fetch", rate="fast")(lambda: starts.append(1))()
+
+    worker = make_child(main, rates=RATES)
+    ids = [worker.add(), worker.add()]
+    worker.start()
+    eventually(lambda: set(map(worker.state, ids)) == {"succeeded"})
+    assert (len(runs), len(starts)) == (2, 6)
+
+
+def test_wait_for_a_limit_extends_only_the_timeouts_around_it(make_child):
+    timed_out = []
+
+    @step(timeout=0.05, max_attempts=1)
+    async def hang():
+        await asyncio.sleep(600)
+
+    async def main():
+        task = asyncio.ensure_future(step(timeout=600)(is_throttled_in_tasks)())
+        try:
+            await hang()
+        except StepTimeout:
+            timed_out.append(True)
+        await task
+
+    worker = make_child(main, step_defaults=LONG, rates=RATES)
+    worker.add()
+    worker.start()
+    assert eventually(lambda: timed_out)
+
+
+@pytest.mark.parametrize(
+    ("failed_s", "options", "state"),
+    [
+        (1, {}, "succeeded"),
+        (20, {}, "ready"),
+        (1, {"timeout": 100}, "ready"),
+        (20, {"max_attempts": 2}, "succeeded"),
+    ],
+)
+def test_default_attempt_that_might_time_out_gets_a_new_run(driver, failed_s, options, state):
+    @step(**options)
+    def fetch(seconds):
+        if current_step().attempt == 1:
+            current_run.get().created_at -= seconds
+            raise ConnectionError
+
+    bench = Workbench(driver.store, driver.clock, step_defaults={**LONG, "backoff": [0]})
+    bench.define(lambda: fetch(failed_s), timeout=100)
+    assert bench.run().state == state

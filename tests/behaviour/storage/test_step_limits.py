@@ -1,0 +1,109 @@
+"""The units, tickets, pauses and turns of a step's rate limit, and the units that a retry takes from its queue."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+
+from django_belay._compat.psycopg import BoundedConnection
+from django_belay.contract.actions import Cancel
+from django_belay.contract.admission import Rate
+from django_belay.records.slices import RATE_TTL, hash_key, to_ms
+from django_belay.records.step_limits import StepLimit, make_ticket
+from tests.behaviour.workbench import Workbench
+
+LIMIT = StepLimit(name="crm", allowed=2, period_s=10, key_hash=hash_key(""))
+SECOND = timedelta(seconds=1)
+
+
+def take(store, clock, ticket=None, lifetime_s=0, limit=LIMIT):
+    ticket = ticket or make_ticket(1, clock.now())
+    return store.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=clock.now())
+
+
+def test_no_period_exceeds_the_limit_and_a_refusal_says_when_there_is_room(store, clock):
+    rng, starts = random.Random(1), []
+    for _ in range(15):
+        clock.advance(timedelta(milliseconds=rng.randrange(6000)))
+        if refusal := take(store, clock):
+            due = refusal.find_room(LIMIT, 1, clock.now())
+            clock.set(due - timedelta(milliseconds=1))
+            assert take(store, clock)
+            clock.set(due)
+            assert take(store, clock) is None
+        starts.append(clock.now())
+    assert (
+        10.5 * SECOND
+        < min(late - early for early, late in zip(starts, starts[2:], strict=False))
+        <= LIMIT.cycle
+    )
+
+
+def test_concurrent_callers_share_the_limit(store, one_owner, clock):
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(lambda _: take(store, clock), range(16))).count(None) == 2
+
+
+def test_unit_is_left_for_each_earlier_ticket_until_it_expires(store, clock):
+    first, second, third = (make_ticket(job_id, clock.now()) for job_id in (1, 2, 3))
+    assert (take(store, clock), take(store, clock)) == (None, None)
+    refusals = [take(store, clock, ticket, 20) for ticket in (first, second, third)]
+    due = [refusal.find_room(LIMIT, 1, clock.now()) for refusal in refusals]
+    assert due == [due[0], due[0], due[0] + LIMIT.cycle]
+    clock.set(due[0])
+    assert take(store, clock, second) is None
+    assert take(store, clock, third).ahead == 1
+    clock.advance(10 * SECOND)
+    assert take(store, clock, third) is None
+
+
+def test_pause_applies_to_one_limit_and_key(store, clock):
+    until = clock.now() + 3600 * SECOND
+    store.debit_counters(
+        [(LIMIT.pause_bucket, to_ms(at), 1) for at in (until, until - SECOND)], now=clock.now()
+    )
+    assert take(store, clock).find_room(LIMIT, 1, clock.now()) == until
+    for other in replace(LIMIT, name="mail"), replace(LIMIT, key_hash=hash_key("north")):
+        assert take(store, clock, limit=other) is None
+    clock.set(until)
+    assert take(store, clock) is None
+
+
+def test_turns_follow_each_other_unless_the_backlog_was_cancelled(store, clock):
+    now, ids = clock.now(), [Workbench(store, clock).add() for _ in range(3)]
+    ticket = make_ticket(0, now)
+    assert [take(store, clock, ticket, 60) for _ in range(3)][-1]
+
+    def book(job_id):
+        return store.book_turn(LIMIT, ticket, job_id, earliest=now + SECOND, length=5 * SECOND, now=now) - now
+
+    assert (book(ids[0]), book(ids[1]), take(store, clock).ahead) == (SECOND, 6 * SECOND, 0)
+    store.control(Cancel(), ids[:2], now=now)
+    assert book(ids[2]) == SECOND
+
+
+def test_ticket_is_pruned_only_after_it_has_expired(store, clock):
+    assert [take(store, clock, lifetime_s=1000) for _ in range(3)][-1]
+    pruned = []
+    for _ in range(3):
+        clock.advance(400 * SECOND)
+        pruned.append(store.prune_rate(older_than=clock.now() - RATE_TTL))
+    assert pruned == [1, 0, 1]
+
+
+def test_taking_a_unit_is_one_round_trip(postgres_store, clock):
+    take(postgres_store, clock)
+    run_commands = BoundedConnection.run_commands
+    with mock.patch.object(BoundedConnection, "run_commands", autospec=True, side_effect=run_commands) as spy:
+        assert take(postgres_store, clock) is None
+    assert spy.call_count == 1
+
+
+@pytest.mark.parametrize("flags", [{}, {"strict": True}, {"strict": True, "per_key": True}])
+def test_retry_takes_the_estimate_from_its_queue(store, clock, flags):
+    rate = Rate(allowed=7, period_s=60, estimate=3, **flags)
+    taken = [store.take_queue_units("api", rate, key, now=clock.now()) for key in "aaab"]
+    assert taken == [True, True, False, rate.per_key]

@@ -1,0 +1,290 @@
+"""``@step(rate=...)``, and the other limits that the retries of steps observe."""
+
+import asyncio
+import re
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import transaction
+
+from django_belay import conf, step, steps
+from django_belay.checks import check_belay
+from django_belay.engine.durable.calls.throttling import Throttle
+from django_belay.exceptions import ConfigurationError, RetryAfter
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import deploy, do, done, failures, last_error
+
+clock = programs.clock
+RATES = {"crm": "2/m", "fast": "2/s", "shop": {"allowed": 1, "period": "1m", "per_key": True}}
+MINUTE = timedelta(minutes=1)
+starts = []
+
+
+@pytest.fixture(autouse=True)
+def rates(clock):
+    starts.clear()
+    with override_belay(RATES=RATES, STRICT_REPLAY=True):
+        yield
+
+
+def limited(rate="crm", is_async=False, **options):
+    def fetch(what, shop="north"):
+        starts.append(conf.clock().now())
+        done.append(what)
+
+    async def afetch(what):
+        fetch(what)
+
+    return step(rate=rate, **options)(afetch if is_async else fetch)
+
+
+def in_a_loop(name):
+    for page in range(5):
+        limited()(f"{name}{page}")
+
+
+async def in_an_async_loop(name):
+    for page in range(5):
+        await limited(is_async=True)(f"{name}{page}")
+
+
+async def in_tasks(name):
+    await asyncio.gather(*(limited(is_async=True)(f"{name}{page}") for page in range(5)))
+
+
+async def in_threads_of_tasks(name):
+    await asyncio.gather(*(sync_to_async(limited())(f"{name}{page}") for page in range(5)))
+
+
+def in_a_pool(name):
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(limited(), [f"{name}{page}" for page in range(5)]))
+
+
+def in_a_step(name):
+    step(name="outer")(lambda: in_a_loop(name))()
+
+
+def in_a_race(ctx, name):
+    ctx.first(late=lambda: ctx.sleep("late", 86400), work=lambda: in_a_loop(name))
+
+
+@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "function", [in_a_loop, in_an_async_loop, in_tasks, in_threads_of_tasks, in_a_pool, in_a_step, in_a_race]
+)
+def test_jobs_share_a_limit_without_consuming_attempts(function, interrupt):
+    main = deploy(function, max_attempts=1)
+    main.enqueue("a")
+    main.using(queue="other").enqueue("b")
+    assert drain(with_scheduled=True, interrupt=interrupt, raise_failures=True).counts["succeeded"] == 2
+    assert sorted(done) == [f"{name}{page}" for name in "ab" for page in range(5)]
+    assert min(late - early for early, late in zip(starts, starts[2:], strict=False)) > MINUTE
+    assert starts[-1] - starts[0] < 6 * MINUTE
+
+
+def test_backlog_is_served_in_order_and_each_job_parks_once():
+    deploy(lambda number: limited()(number)).enqueue_many([{"number": number} for number in range(12)])
+    assert drain(with_scheduled=True).counts == {"succeeded": 12, "snooze": 10}
+    assert done == list(range(12))
+
+
+def test_parked_job_is_not_starved_by_newcomers(clock):
+    main = deploy(lambda what: limited()(what))
+    main.enqueue_many([{"what": what} for what in ("a", "b", "parked")])
+    for _ in range(3):
+        drain()
+        clock.advance(64)
+        main.using(priority=-1).enqueue_many([{"what": "new"}] * 2)
+    assert done == ["a", "b", "new", "new", "new", "parked"]
+
+
+def test_resumed_job_makes_many_calls(clock):
+    def main():
+        for page in range(60):
+            limited()(page)
+            clock.advance(1)
+
+    with override_belay(RATES={"crm": "20/h"}):
+        deploy(main).enqueue()
+        assert drain(with_scheduled=True).counts == {"succeeded": 1, "snooze": 2}
+
+
+def test_drain_skips_short_waits(clock):
+    deploy(lambda: [limited("fast")(page) for page in range(3)]).enqueue_many([{}] * 15)
+    assert (drain().counts, len(done), set(starts)) == ({"succeeded": 15}, 45, {clock.now()})
+
+
+@pytest.mark.parametrize("key", ["shop", lambda shop: shop, lambda **arguments: arguments["shop"]])
+def test_each_key_has_its_own_limit(key):
+    fetch, shops = (
+        limited("shop", rate_key=key),
+        [(), ("north",), (7,), ("7",), (Group(pk=7),), (Group(pk=8),)],
+    )
+    deploy(lambda index: fetch(index, *shops[index])).enqueue_many([{"index": index} for index in range(6)])
+    drain(raise_failures=True)
+    assert done == [0, 2, 5]
+
+
+@pytest.mark.parametrize(("delay", "pause"), [(600, 600), (None, 77), (1_800_000_000, 86_400)])
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_retry_after_holds_back_the_other_callers(clock, delay, pause, attempts):
+    @step(rate="shop", rate_key="shop", max_attempts=attempts, backoff=[77])
+    def rejected(shop):
+        raise RetryAfter(delay)
+
+    deploy(lambda: rejected("north"), kind="programs.rejected").enqueue()
+    main = deploy(lambda shop: limited("shop", rate_key="shop")(shop, shop))
+    north, _ = main.enqueue("north"), main.enqueue("south")
+    drain()
+    assert (done, north.refresh().job.ready_at - clock.now()) == (["south"], timedelta(seconds=pause))
+
+
+@pytest.mark.parametrize("delay_s", [30, 90])
+def test_late_start_is_counted_when_it_happens(clock, monkeypatch, delay_s):
+    take_unit, delays = Throttle._take_unit, [delay_s]
+
+    def take_slowly(self, *, now):
+        clock.advance(delays.pop() if delays else 0)
+        return take_unit(self, now=now)
+
+    monkeypatch.setattr(Throttle, "_take_unit", take_slowly)
+    deploy(lambda: [limited("shop", rate_key="shop")(page) for page in "ab"]).enqueue()
+    drain(with_scheduled=True)
+    assert starts[1] - starts[0] > MINUTE
+
+
+def in_a_transaction():
+    with transaction.atomic():
+        for name in "abc":
+            step(name="save", rate="crm")(lambda name: Group.objects.create(name=name).pk)(name)
+
+
+@pytest.mark.parametrize(
+    "function", [in_a_transaction, lambda: step(name="outer", rate="crm")(lambda: in_a_loop("a"))()]
+)
+def test_job_does_not_park_if_that_would_repeat_limited_calls(function):
+    deploy(function).enqueue()
+    assert drain().counts == {"succeeded": 1}
+
+
+def test_cancelled_job_makes_only_the_calls_of_its_cleanup():
+    def main():
+        try:
+            in_a_loop("a")
+        finally:
+            limited()("cleanup")
+
+    handle = deploy(main).enqueue()
+    drain()
+    handle.cancel()
+    drain(with_scheduled=True, raise_failures=True)
+    assert done == ["a0", "a1", "cleanup"]
+    assert starts[2] - starts[0] > MINUTE
+
+
+@pytest.mark.needs_owner
+def test_job_that_waits_for_a_limit_is_neither_sleeping_nor_retrying(clock):
+    def main(ctx):
+        ctx.sleep("first", 0)
+        do("recovered", flaky=True)
+        in_a_loop("a")
+
+    handle, output = deploy(main).enqueue(), StringIO()
+    assert drain(with_scheduled=True, limit=2).counts == {"retry": 1, "snooze": 1}
+    wait_for_index()
+    call_command("belay_jobs", "show", handle.id, stdout=output)
+    assert re.search(r"Waiting until .* for rate limit \W?crm", output.getvalue())
+    assert not Job.objects.retrying().exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"rate": "crn"}, "Did you mean 'crm'?"),
+        ({"rate": "10/s"}, "Declare and name it there"),
+        ({"rate": "shop"}, "Set rate_key"),
+        ({"rate": "crm", "rate_key": "name"}, "not per key"),
+    ],
+)
+def test_step_that_does_not_match_the_settings_is_an_error(monkeypatch, options, message):
+    monkeypatch.setattr(steps, "definitions", [])
+    call = step(**options)(in_a_loop)
+    assert [message in error.msg for error in check_belay() if error.id == "belay.E024"] == [True]
+    handle = deploy(lambda: call("a")).enqueue()
+    assert drain().counts == {"failed": 1}
+    assert message in last_error(handle)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"rate": 10}, {"rate": None, "rate_key": "shop"}, *({"rate_key": key} for key in ("x", 1, lambda x: x))],
+)
+def test_invalid_option_is_rejected(options):
+    with pytest.raises(ConfigurationError, match="rate"):
+        limited(**options)
+
+
+def test_key_must_have_a_stable_text():
+    handle = deploy(lambda: limited("shop", rate_key="shop")("a", Group())).enqueue()
+    drain()
+    assert "saved model instance" in last_error(handle)
+
+
+@pytest.mark.parametrize(
+    "value", [10, None, "often", "0/s", {"allowed": 1}, {"allowed": 1, "period": 1, "estimate": 2}]
+)
+def test_invalid_limit_is_reported(value):
+    [problem] = conf.read({"RATES": {"crm": value}})[1]
+    assert problem.path.startswith('BELAY["RATES"]["crm"]')
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_retry_in_place_takes_a_unit_of_the_queue_or_parks(strict):
+    queues = {"default": {"rate": {"allowed": 2, "period": 600, "strict": strict}}}
+    with override_belay(QUEUES=queues, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5}):
+        deploy(lambda: [do(what, flaky=True) for what in "ab"]).enqueue()
+        assert (drain().counts, failures) == ({"snooze": 1}, {"a": 2, "b": 1})
+
+
+def advancing():
+    do("page")
+    raise RetryAfter(1)
+
+
+async def advancing_in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(sync_to_async(advancing)())
+
+
+def rolled_back():
+    with transaction.atomic():
+        step(name="save")(lambda: Group.objects.create(name="a").pk)()
+        raise RetryAfter(1)
+
+
+@pytest.mark.parametrize(
+    ("function", "settings", "options", "call", "outcomes"),
+    [
+        (advancing, {}, {}, {}, ["snooze", "retry"]),
+        (advancing_in_a_group, {}, {}, {}, ["snooze", "retry"]),
+        (advancing, {"MAX_ATTEMPTS": 20}, {}, {}, ["retry", "retry"]),
+        (advancing, {}, {"max_attempts": 20}, {}, ["retry", "retry"]),
+        (advancing, {}, {}, {"max_attempts": 1}, ["failed"]),
+        (advancing, {}, {"give_up_on": RetryAfter}, {}, ["failed"]),
+        (rolled_back, {}, {}, {}, ["retry", "retry"]),
+        (lambda: do("page") / 0, {}, {}, {}, ["retry", "retry"]),
+    ],
+)
+def test_retry_after_is_free_in_a_run_that_advanced(function, settings, options, call, outcomes):
+    with override_belay(**settings):
+        deploy(function, **{"max_attempts": None, **options}).using(**call).enqueue()
+        assert [run.outcome for run in drain(with_scheduled=True, limit=2).runs] == outcomes
