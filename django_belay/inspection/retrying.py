@@ -53,7 +53,16 @@ class MayRetry(MayRetryStep):
     others = "UNION ALL SELECT j.id FROM belay_jobs AS j WHERE j.state = 'ready' AND j.attempt > 0"
 
 
-class _StepErrors(ColumnFunc):
+class HasStepRetry(MayRetryStep):
+    """Like ``MayRetryStep``, for a query that scans many jobs anyway."""
+
+    # The limit keeps the list small enough for PostgreSQL to hash it.
+    postgresql = "%(expressions)s::text IN (SELECT r.name FROM belay_signals AS r WHERE r.scope = '$retrying' LIMIT 50000)"
+
+
+class StepErrors(ColumnFunc):
+    """The ``$step_errors`` record of a job ID, even if the job has resumed since."""
+
     postgresql = sqlite = (
         "(SELECT r.payload FROM belay_signals AS r "
         "WHERE r.scope = 'job:' || %(expressions)s AND r.name = '$step_errors')"
@@ -68,7 +77,7 @@ def is_retrying_step() -> Q:
 
 def step_errors(default: Any = None) -> Case:
     """Return the first and last errors of the step that a job waits to retry, in the format of ``errors``."""
-    return Case(When(is_retrying_step(), then=_StepErrors("pk")), default=default, output_field=JSONField())
+    return Case(When(is_retrying_step(), then=StepErrors("pk")), default=default, output_field=JSONField())
 
 
 def current_errors() -> Case:

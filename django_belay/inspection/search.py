@@ -23,7 +23,7 @@ from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.exceptions import InvalidInput
 from django_belay.inspection.last_error import LastError
-from django_belay.inspection.retrying import current_errors, is_retrying_step
+from django_belay.inspection.retrying import HasStepRetry, StepErrors
 from django_belay.parsing import ParseError, clean
 
 #: Each term adds a condition to the query.
@@ -71,12 +71,16 @@ def filter_terms(jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = Tru
 def _match_text(text: str, with_payloads: bool) -> Q:
     condition = reduce(or_, (_contains(F(name), text) for name in _NAMES))
     if with_payloads:
-        parts = [part for key in ERROR_KEYS for part in (LastError(current_errors(), part=key), Value(": "))]
         # Ciphertext would match short terms by chance.
         condition |= _contains(Cast("input", TextField()), text) & ~Q(input__has_key=ENCRYPTED_MARKER)
-        has_error = ~Q(errors=[]) | Q(started_at__isnull=False) & is_retrying_step()
-        condition |= has_error & _contains(Concat(*parts[:-1], output_field=TextField()), text)
+        condition |= ~Q(errors=[]) & _match_error(F("errors"), text)
+        condition |= Q(HasStepRetry("pk")) & _match_error(StepErrors("pk"), text)
     return condition
+
+
+def _match_error(errors: Any, text: str) -> Q:
+    parts = [part for key in ERROR_KEYS for part in (LastError(errors, part=key), Value(": "))]
+    return _contains(Concat(*parts[:-1], output_field=TextField()), text)
 
 
 def _contains(expression: Any, text: str) -> Q:
