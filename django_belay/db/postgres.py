@@ -415,14 +415,18 @@ def storage_for_client() -> PostgresClient:
 def storage_for_drain() -> Iterator[Storage]:
     from django_belay.db.shared_session import SharedSession
 
-    session = storage_for_client().session
+    client = storage_for_client()
+    session = client.session
     if session.would_begin():
         with closing(_postgres_store(worker_session())) as storage:
+            storage.turns = client.storage.turns  # Each drain() continues where the last one stopped.
             yield storage
         return
     session.connection.inc_thread_sharing()
     try:
-        yield _postgres_store(SharedSession(session.connection))
+        storage = _postgres_store(SharedSession(session.connection))
+        storage.turns = client.storage.turns
+        yield storage
     finally:
         session.connection.dec_thread_sharing()
 

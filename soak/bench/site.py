@@ -55,14 +55,22 @@ def bench_site(
 
 
 @contextmanager
-def journal_site(directory: Path, concurrency: int, settings: str = "soak.bench.settings") -> Iterator[None]:
+def journal_site(
+    directory: Path,
+    concurrency: int,
+    settings: str = "soak.bench.settings",
+    *,
+    queues: Mapping[str, Any] | None = None,
+) -> Iterator[None]:
     """Set up Django with a new journal, and stop the journal owner on exit."""
     options = {"directory": str(directory / "belay"), "validated_filesystem": True}
     storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "db.sqlite3")}
     os.environ["DJANGO_SETTINGS_MODULE"] = settings
     os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database)
-    os.environ["BELAY_BENCH_OPTIONS"] = json.dumps({"QUEUES": {"bench": concurrency}, "STORAGE": storage})
+    os.environ["BELAY_BENCH_OPTIONS"] = json.dumps(
+        {"QUEUES": queues or {"bench": concurrency}, "STORAGE": storage}
+    )
     import django
 
     django.setup()

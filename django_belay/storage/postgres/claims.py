@@ -42,7 +42,8 @@ MAX_WAIT_MS = 1_000
 
 class ClaimMixin(BookmarkMixin):
     @cached_property
-    def _turns(self) -> defaultdict[str, Turns]:
+    def turns(self) -> defaultdict[str, Turns]:
+        """Whose turn it is in each fair queue."""
         return defaultdict(Turns)
 
     def ack_and_claim(
@@ -57,9 +58,15 @@ class ClaimMixin(BookmarkMixin):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         bookmarks: Mapping[str, Bookmark] = defaultdict(Bookmark) if from_start else self._bookmarks
-        return _claim(
-            self.session, bookmarks, self._turns, acks, round_, demands, limited, limited_demand, now
+        locked = limited_demand and _LimitedClaim(
+            self.session,
+            bookmarks,
+            self.turns,
+            limited_demand,
+            _lease_params(round_, now),
+            from_start=from_start,
         )
+        return _claim(self.session, bookmarks, acks, round_, demands, limited, locked, now)
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)
@@ -82,23 +89,21 @@ def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms:
 def _claim(
     session: Session,
     bookmarks: Mapping[str, Bookmark],
-    turns: Mapping[str, Turns],
     acks: Sequence[Ack],
     round_: ClaimRound,
     demands: Sequence[Demand],
     limited: Sequence[str],
-    limited_demand: LimitedDemand | None,
+    locked: _LimitedClaim | None,
     now: datetime,
 ) -> tuple[list[AckResult | None], Claimed]:
     started = time.monotonic()
     # The statement reports only job IDs, so it gets at most one ack per job.
     positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
     simple = [acks[index] for index in positions.values()]
-    lease = {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
+    lease = _lease_params(round_, now)
     takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
     claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_begin(bookmarks, takes, now)}
     check = {"limited": list(limited), "now": now, **_begin(bookmarks, limited, now)} if limited else None
-    locked = limited_demand and _LimitedClaim(session, bookmarks, turns, limited_demand, lease)
 
     def operation(transaction: Transaction) -> list[Reply]:
         if locked:
@@ -123,9 +128,13 @@ def _claim(
     if locked:
         jobs += locked.finish(claimed_limited())
     duration_s = time.monotonic() - started
-    for queue in (*takes, *limited, *([limited_demand.demand.queue] if limited_demand else ())):
+    for queue in (*takes, *limited, *([locked.queue] if locked else ())):
         bookmarks[queue].end_claim(duration_s)
     return results, Claimed(jobs=jobs, claimable=tuple(claimable))
+
+
+def _lease_params(round_: ClaimRound, now: datetime) -> Params:
+    return {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
 
 
 def _begin(bookmarks: Mapping[str, Bookmark], queues: Collection[str], now: datetime) -> dict[str, Any]:
@@ -159,28 +168,31 @@ class _LimitedClaim:
         turns: Mapping[str, Turns],
         wanted: LimitedDemand,
         lease: Params,
+        *,
+        from_start: bool,
     ) -> None:
         self._session, self._limits, self._now = session, wanted.limits, lease["now"]
-        self._queue = wanted.demand.queue
-        self._bookmark = bookmarks[self._queue]
+        self.queue = wanted.demand.queue
+        self._bookmark = bookmarks[self.queue]
         self._bookmark.has_key_rates = wanted.limits.has_key_rates
         self._bookmark.begin_claim(self._now)
         self._throttled: Reply = list  # The passed keys that were at their rate limit in the last try.
         self._take = wanted.demand.take
         self._width = max(self._take, 1) * WIDTH_FACTOR
         self._params = {**lease, **_limit_params(wanted, self._now)}
-        self._turns = turns[self._queue] if wanted.limits.fair else None
-        self._search: Reply = list  # The search for the next keys in the last try.
+        self._turns = turns[self.queue] if wanted.limits.fair else None
+        self._may_share_search = not from_start
+        self._search: Reply | None = None  # The search for the next keys in the last try.
         if self._turns:
             self._turns.check_index(session, self._params)
 
     def lock(self, transaction: Transaction) -> None:
         # Inside a caller's transaction, the lock timeout would remain in effect after this call.
         wait_ms = None if self._session.is_joined() else MAX_WAIT_MS
-        lock_queue(transaction, self._queue, self._limits, wait_ms=wait_ms)
+        lock_queue(transaction, self.queue, self._limits, wait_ms=wait_ms)
 
     def send(self, transaction: Transaction) -> Reply:
-        params = {**self._params, **mark_params({self._queue: self._bookmark})}
+        params = {**self._params, **mark_params({self.queue: self._bookmark})}
         params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
         is_strict = self._limits.rate is not None and self._limits.rate.strict
         if self._limits.partition is None:
@@ -189,9 +201,10 @@ class _LimitedClaim:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
             self._throttled = transaction.send(name, params)
         if self._turns:
-            self._search = self._turns.search(transaction, params)
+            self._search, extra = self._turns.prepare(transaction, params, may_share=self._may_share_search)
+            self._may_share_search = False  # A further try must scan its whole width.
             name = "claim_fair_sliced" if is_strict else "claim_fair"
-            return transaction.send(name, params | self._turns.get_params())
+            return transaction.send(name, params | extra)
         return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
 
     def finish(self, rows: Rows) -> list[Job]:
@@ -234,7 +247,10 @@ class _LimitedClaim:
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
         if self._turns:
-            self._turns.advance(self._search, orjson.loads(scan[5] or "[]"), {job.id for job in claimed})
+            turns, candidates = scan[5:]
+            self._turns.advance(
+                self._search, orjson.loads(turns or "[]"), candidates, {job.id for job in claimed}
+            )
             if not has_more and not self._bookmark.passed:
                 self._turns.restart()
         if is_blocked := bool(has_more and len(claimed) < admitted):

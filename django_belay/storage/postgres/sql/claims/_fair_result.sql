@@ -7,6 +7,7 @@ reached AS MATERIALIZED (
 {scan_summary}
 SELECT j.*, s.*
   FROM (SELECT summary.*,
-               (SELECT json_agg(ARRAY[t.id, t.priority, t.hash] ORDER BY t.number)::text FROM turn AS t) AS turns
+               (SELECT json_agg(ARRAY[t.id, t.priority, t.hash] ORDER BY t.number)::text FROM turn AS t) AS turns,
+               ARRAY (SELECT c.id FROM candidate AS c) AS candidates
           FROM summary) AS s
   FULL JOIN claimed AS j ON false

@@ -1,5 +1,6 @@
 -- Like _rank.sql, with the jobs from find_turns. The index of the keys lacks awaiting jobs, so the first due ones
 -- are added too.
+-- A claim without a search of its own reads the first jobs of the last one ("found") that are still due.
 {scan},
 candidate AS MATERIALIZED (
   SELECT j.tid, j.id, j.priority, j.ready_at, j.key, c.is_scanned,
@@ -10,6 +11,11 @@ candidate AS MATERIALIZED (
             FROM (SELECT tid, true FROM scanned
                   UNION ALL
                   (SELECT r.tid, false FROM wanted AS w, LATERAL ({due_awaiting}) AS r LIMIT (SELECT %(width)s::bigint))
+                  UNION ALL
+                  (SELECT f.tid, false
+                     FROM wanted AS w, unnest((SELECT %(found)s::text::tid[])) AS f (tid),
+                          LATERAL (SELECT FROM belay_jobs AS j WHERE j.ctid = f.tid AND {is_due} OFFSET 0) AS j
+                    LIMIT (SELECT %(found_width)s::bigint))
                   UNION ALL
                   SELECT unnest(NULLIF(current_setting('belay.passed', true), '')::tid[]
                                 || NULLIF(current_setting('belay.turns', true), '')::tid[]), false) AS u (tid, is_scanned)

@@ -3,7 +3,8 @@
 -- Find the first due jobs of the keys after the cursor, and leave them in a setting of the transaction for
 -- claim_fair. "head" is a loose index scan around the ring of hashes, with one row per key and priority. It stops
 -- when it has found enough keys with due jobs, has taken max_steps steps, or is back at the cursor.
--- Return the hash at which it stopped early, and whether it found enough. Return nothing without the index.
+-- Return the hash at which it stopped early, whether it found enough, and the IDs and locations of about "size"
+-- jobs per priority in the order of their turns. Return nothing without the index.
 -- The series make the planner scan the index in order, as in _set_passed.sql. Given "hash = k.hash", it could
 -- filter the whole queue in claim order instead.
 WITH RECURSIVE head AS (
@@ -25,19 +26,21 @@ sought AS (
   (SELECT h.hash, h.priority FROM head AS h WHERE h.is_due ORDER BY h.priority, h.steps LIMIT %(max_keys)s::int)
   UNION
   SELECT unnest(%(known)s::bigint[]), %(priority)s::int
+),
+job AS (
+  SELECT r.*, k.hash
+    FROM (SELECT s.*, count(*) OVER (PARTITION BY s.priority) AS keys FROM sought AS s) AS k
+   CROSS JOIN LATERAL (
+     SELECT r.*, row_number() OVER () AS rank FROM (
+       SELECT j.ctid AS tid, j.id, j.priority, j.ready_at FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+        WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+          AND (hashtextextended({key}, 0), j.priority) >= (k.hash, k.priority) AND hashtextextended({key}, 0) <= k.hash
+        ORDER BY hashtextextended({key}, 0), j.priority, j.ready_at NULLS FIRST, j.id LIMIT %(size)s::bigint) AS r
+      LIMIT (%(size)s::bigint - 1) / k.keys + 1) AS r  -- An equal share, rounded up.
+   WHERE r.priority = k.priority AND (r.ready_at > %(now)s::timestamptz) IS NOT TRUE
 )
 SELECT CASE WHEN h.found = %(max_keys)s::int OR h.steps = %(max_steps)s::int THEN h.hash END,
-       h.found = %(max_keys)s::int,
-       set_config('belay.turns', ARRAY (
-         SELECT r.ctid
-           FROM (SELECT s.*, count(*) OVER (PARTITION BY s.priority) AS keys FROM sought AS s) AS k
-          CROSS JOIN LATERAL (
-            SELECT r.ctid FROM (
-              SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-               WHERE j.state = 'ready' AND j.queue = %(queue)s::text
-                 AND (hashtextextended({key}, 0), j.priority) >= (k.hash, k.priority) AND hashtextextended({key}, 0) <= k.hash
-               ORDER BY hashtextextended({key}, 0), j.priority, j.ready_at NULLS FIRST, j.id
-               LIMIT least(%(per_key)s::bigint, %(take)s::bigint)) AS r
-             LIMIT (2 * %(take)s::bigint - 1) / k.keys + 1) AS r  -- Twice an equal share, rounded up.
-       )::text, true) IS NULL
-  FROM (SELECT * FROM head ORDER BY steps DESC LIMIT 1) AS h
+       h.found = %(max_keys)s::int, j.ids, set_config('belay.turns', j.tids::text, true)
+  FROM (SELECT * FROM head ORDER BY steps DESC LIMIT 1) AS h,
+       (SELECT COALESCE(array_agg(j.id), '{}') AS ids, COALESCE(array_agg(j.tid), '{}') AS tids
+          FROM (SELECT * FROM job ORDER BY priority, rank, hash <= %(cursor)s::bigint, hash) AS j) AS j
