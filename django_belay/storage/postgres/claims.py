@@ -202,7 +202,6 @@ class _LimitedClaim:
             self._throttled = transaction.send(name, params)
         if self._turns:
             self._search, extra = self._turns.prepare(transaction, params, may_share=self._may_share_search)
-            self._may_share_search = False  # A further try must scan its whole width.
             name = "claim_fair_sliced" if is_strict else "claim_fair"
             return transaction.send(name, params | extra)
         return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
@@ -211,6 +210,8 @@ class _LimitedClaim:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
 
         def claim_again(transaction: Transaction) -> Reply:
+            if self._turns:
+                self._turns.discard_search()
             self.lock(transaction)
             return self.send(transaction)
 
@@ -218,6 +219,8 @@ class _LimitedClaim:
         # The leases are not renewed until this returns. The next claim continues from the bookmark.
         deadline = time.monotonic() + (self._params["lease_until"] - self._now).total_seconds() / 3
         with suppress(Contended):  # What has been committed must reach the caller.
+            if self._is_search_used_up(rows):
+                rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
             for tries in itertools.count(1):
                 marks = dict(self._bookmark.marks)
                 if not self._read(rows, jobs) or time.monotonic() > deadline:
@@ -230,6 +233,13 @@ class _LimitedClaim:
                     self._width = max(min(self._width * WIDTH_GROWTH, MAX_WIDTH), self._width)
                 rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
         return jobs
+
+    def _is_search_used_up(self, rows: Rows) -> bool:
+        """Return whether a fair claim that relied on an earlier search got no jobs although there was room."""
+        if self._turns is None or self._search is not None:
+            return False
+        claimed, (_, admitted, *_) = _split(rows)
+        return admitted > 0 and not claimed
 
     def _read(self, rows: Rows, jobs: list[Job]) -> bool:
         """Add the claimed jobs to ``jobs``, and return whether a longer scan might have found more."""

@@ -98,7 +98,7 @@ class Turns:
             return list, extra
         is_shared = may_share and self._is_predictable and abs(now - self._claimed_at) < SEARCH_LIFETIME / 2
         age, self._claimed_at = abs(now - self._searched_at), now
-        if is_shared and age < SEARCH_LIFETIME and self._jobs_left >= take:
+        if is_shared and age < SEARCH_LIFETIME and self._jobs_left > take:
             found = {"found": self._search.locations, "found_width": take + SPARE_KEYS, "width": take}
             return None, extra | found
         self._searched_at, self._jobs_left = now, 0
@@ -153,6 +153,10 @@ class Turns:
         self._priority = next(left, max(moved, default=self._priority))
         keys = dict.fromkeys(key for _, priority, key in turns if priority == self._priority)
         self._known = () if found_enough else list(keys)[:SPARE_KEYS]
+
+    def discard_search(self) -> None:
+        """Make the next claim search again."""
+        self._jobs_left = 0
 
     def restart(self) -> None:
         """Forget the cursors of a queue without due jobs, so that earlier jobs do not affect the order."""

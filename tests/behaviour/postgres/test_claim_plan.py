@@ -26,8 +26,8 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
 # The most rows that one plan node may read. A claim of 100 jobs merges two index scans.
 MAX_ROWS = 250
-SLICED_CLAIMS = ("claim_limited_sliced", "claim_partitioned_sliced")
-CLAIMS = ("claim", "claim_limited", "claim_partitioned", "find_claimable", *SLICED_CLAIMS)
+SLICED_CLAIMS = ("claim_limited_sliced", "claim_partitioned_sliced", "claim_fair_sliced")
+CLAIMS = ("claim", "claim_limited", "claim_partitioned", "claim_fair", "find_claimable", *SLICED_CLAIMS)
 
 
 @pytest.fixture
@@ -92,6 +92,7 @@ def limited_params(**changes: Any) -> dict[str, Any]:
     rate |= {"mirror": "m", "mirror_offset": 0, "first_window": 0, "last_window": 60, "is_per_key": True}
     rate |= {"slice_prefix": "s", "slice": 9, "first_slice": 0, "last_slice": 9}
     partition = {"field": "input", "key": "t", "per_key": 5, "width": 100, "passed": [], "index": "none"}
+    partition |= {"priorities": [], "cursors": [], "found": "{}", "found_width": 0}
     return claim_params(**{"queue": "q", "take": 100, "global_limit": 10**6, **rate, **partition, **changes})
 
 

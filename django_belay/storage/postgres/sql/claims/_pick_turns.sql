@@ -1,5 +1,5 @@
 -- Lock the first "take" jobs of "allowed" in the order of their turns. Jobs beyond the horizon qualify, unless a
--- job with a higher priority could lie in between.
+-- job with a higher priority could lie in between. Pick nothing if other workers have used up a shared search.
 turn AS MATERIALIZED (
   SELECT c.tid, c.id, c.priority, c.position, c.hash,
          row_number() OVER (ORDER BY c.priority, c.load, c.hash <= c.cursor, c.hash) AS number
@@ -15,4 +15,5 @@ picked AS MATERIALIZED (
     FROM wanted AS w
    CROSS JOIN LATERAL (
      SELECT r.id FROM (SELECT t.* FROM turn AS t ORDER BY t.number) AS r, LATERAL ({lock_due}) AS l LIMIT w.take) AS r
+   WHERE (SELECT count(*) FROM found) >= LEAST(w.take, %(found_width)s::bigint)
 )

@@ -2,6 +2,12 @@
 -- are added too.
 -- A claim without a search of its own reads the first jobs of the last one ("found") that are still due.
 {scan},
+found AS MATERIALIZED (
+  SELECT f.tid
+    FROM wanted AS w, unnest((SELECT %(found)s::text::tid[])) AS f (tid),
+         LATERAL (SELECT FROM belay_jobs AS j WHERE j.ctid = f.tid AND {is_due} OFFSET 0) AS j
+   LIMIT (SELECT %(found_width)s::bigint)
+),
 candidate AS MATERIALIZED (
   SELECT j.tid, j.id, j.priority, j.ready_at, j.key, c.is_scanned,
          row_number() OVER (ORDER BY j.priority, j.ready_at NULLS FIRST, j.id) AS position,
@@ -12,10 +18,7 @@ candidate AS MATERIALIZED (
                   UNION ALL
                   (SELECT r.tid, false FROM wanted AS w, LATERAL ({due_awaiting}) AS r LIMIT (SELECT %(width)s::bigint))
                   UNION ALL
-                  (SELECT f.tid, false
-                     FROM wanted AS w, unnest((SELECT %(found)s::text::tid[])) AS f (tid),
-                          LATERAL (SELECT FROM belay_jobs AS j WHERE j.ctid = f.tid AND {is_due} OFFSET 0) AS j
-                    LIMIT (SELECT %(found_width)s::bigint))
+                  SELECT tid, false FROM found
                   UNION ALL
                   SELECT unnest(NULLIF(current_setting('belay.passed', true), '')::tid[]
                                 || NULLIF(current_setting('belay.turns', true), '')::tid[]), false) AS u (tid, is_scanned)

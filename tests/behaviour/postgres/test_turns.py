@@ -1,0 +1,111 @@
+"""Fair claims from a worker's claim loop, which uses bookmarks and shares searches."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from contextlib import closing
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from django_belay.contract.admission import Limits
+from django_belay.storage.postgres import bookmark
+from django_belay.storage.postgres.partition import index_name
+from django_belay.storage.postgres.pipeline import PipelinedTransaction
+from tests.behaviour.postgres import test_bookmarks
+from tests.behaviour.postgres.test_bookmarks import PARTITION, QUEUE, Worker
+
+pytestmark = pytest.mark.slow
+
+worker, key_index = test_bookmarks.worker, test_bookmarks.key_index
+FAIR = Limits(partition=PARTITION, fair=True)
+
+
+def get_keys(jobs):
+    return [job.input[PARTITION.key] for job in jobs]
+
+
+def run(workers, claims, take):
+    keys, jobs = [], []
+    for number in range(claims):
+        jobs = workers[number % len(workers)].claim(take, FAIR, finished=jobs)
+        keys += get_keys(jobs)
+    workers[0].call(jobs)
+    return keys
+
+
+@pytest.mark.parametrize("tenants", [4, 200])
+def test_frequent_claims_share_searches_and_keep_the_turns(worker, key_index, monkeypatch, tenants):
+    worker.add(sorted(list(range(tenants)) * (800 // tenants)))
+    sent, send = [], PipelinedTransaction.send
+    monkeypatch.setattr(PipelinedTransaction, "send", lambda *args: sent.append(args[1]) or send(*args))
+    assert Counter(run([worker], 20, 10)) == dict.fromkeys(range(tenants), 200 // tenants)
+    assert (sent.count("has_key_index"), sent.count("find_turns"), sent.count("claim_fair")) == (1, 3, 20)
+
+
+def test_new_key_waits_only_for_the_next_search(worker, key_index, clock):
+    worker.add("a" * 200)
+    run([worker], 3, 2)
+    worker.add("z")
+    keys = []
+    for _ in range(4):
+        clock.advance(0.03)
+        keys += run([worker], 1, 2)
+    assert "z" in keys
+
+
+def test_workers_take_turns_together(worker, key_index, behaviour_params, clock):
+    worker.add(sorted("abcd" * 200))
+    other = Worker(behaviour_params, clock, prepare=False)
+    with closing(other.store):
+        assert Counter(run([worker, other], 24, 12)) == dict.fromkeys("abcd", 72)
+
+
+def test_key_with_long_jobs_keeps_only_its_share(worker, key_index):
+    worker.add("a" * 200 + "b" * 200)
+    worker.call([job for job in worker.claim(8, FAIR) if get_keys([job]) == ["b"]])
+    assert set(run([worker], 20, 4)) == {"b"}
+
+
+def test_keys_take_turns_without_the_index(worker, key_index, connection, caplog):
+    worker.add(sorted("abc" * 30))
+    run([worker], 1, 3)
+    connection.execute(f"DROP INDEX {index_name(QUEUE, PARTITION)}".encode())
+    assert len(run([worker], 1, 3)) == 3
+    assert sorted(run([worker], 6, 1)) == sorted("abc" * 2)
+    assert caplog.text.count("has no index of its keys") == 1
+
+
+def test_claim_reads_neither_backlogs_nor_scheduled_jobs(worker, key_index, connection, clock):
+    connection.execute("ANALYZE belay_jobs")
+    worker.add(sorted("abcde" * 600))
+    worker.add("ax" * 500, priority=-1, ready_at=clock.now() + timedelta(days=1))
+    for _ in range(2):
+        assert worker.count_reads(lambda: worker.claim(5, FAIR)) < 300
+        connection.execute("ANALYZE belay_jobs")
+        clock.advance(1)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_bookmark_hides_no_job_that_could_start(worker, key_index, clock, monkeypatch, seed):
+    monkeypatch.setattr(bookmark, "MIN_ENTRIES", 1)
+    monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(hours=1))
+    rng, waiting, running = random.Random(seed), {}, []
+    limits = replace(FAIR, global_limit=2, total_limit=9)
+    for _ in range(40):
+        key, priority = rng.choice("aabbcdefg"), rng.randrange(2)
+        for job_id in worker.add(key * rng.choice([1, 1, 2, 25]), priority=priority):
+            waiting[job_id] = priority, key
+        clock.advance(rng.choice([0.001, 0.001, 2]))
+        finished = rng.sample(running, rng.randint(0, len(running)))
+        running = [job for job in running if job not in finished]
+        take, busy, possible = rng.randint(1, 8), Counter(get_keys(running)), []
+        for priority, key in sorted(waiting.values()):
+            busy[key] += 1
+            possible += [priority] * (busy[key] <= 2)
+        jobs = worker.claim(take, limits, finished)
+        assert sorted(waiting.pop(job.id)[0] for job in jobs) == possible[: min(take, 9 - len(running))]
+        running += jobs
+        assert max(Counter(get_keys(running)).values()) <= 2
