@@ -9,6 +9,7 @@ from django import forms
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
+from django.utils.text import capfirst
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -21,9 +22,12 @@ from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.explanation.times import format_relative
+from django_belay.inspection.keys import COUNTS, find_busiest_keys
+from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.queues import QueueInfo
 
+from .base import has_perm
 from .formatting import with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
 from .payload import sanitize
@@ -265,6 +269,7 @@ class QueueAdmin(NamedObjectAdmin):
             jobs_url=jobs_url(queue=obj.name),
             status=_status_badge(obj),
             limits=list(_describe_limits(obj.effective)),
+            busiest=_describe_keys(obj) if has_perm(request, "view_job_payload") else None,
             problems=obj.problems,
             spelling_warning=get_spelling_warning(obj.name),
             has_elixir_jobs=bool(find_elixir_queues()),
@@ -297,6 +302,25 @@ def _summary(info: QueueInfo) -> dict[str, str]:
     }
 
 
+def _describe_keys(info: QueueInfo) -> dict[str, Any] | None:
+    """Return the table of a partitioned queue's busiest keys."""
+    partition = info.effective.limits.partition
+    if partition is None:
+        return None
+    busiest = find_busiest_keys(Job.objects.all(), info.name, partition, conf.clock().now())
+    labels = dict(JobState.choices, scheduled=gettext("scheduled"))
+    columns = {capfirst(str(labels[name])): name for name in COUNTS}
+    rows = [
+        (
+            format_html("<bdi>{}</bdi>", sanitize(item.key)) if item.key else gettext("(no key)"),
+            {label: format_number(getattr(item, name)) for label, name in columns.items()},
+        )
+        for item in busiest.keys
+    ]
+    stopped_at = busiest.stopped_at and format_number(busiest.stopped_at)
+    return {"heading": sanitize(partition.key), "rows": rows, "columns": columns, "stopped_at": stopped_at}
+
+
 def _status_badge(info: QueueInfo) -> SafeString:
     if info.is_paused:
         return format_html('<span class="belay-state belay-paused">{}</span>', gettext("paused"))
@@ -323,8 +347,13 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
                 "min": format_number(minimum),
                 "max": format_number(maximum),
             }
-    if limits.global_limit is not None:
-        yield gettext("Global concurrency: %(max)s") % {"max": format_number(limits.global_limit)}
+    if limits.queue_limit is not None:
+        yield gettext("Global concurrency: %(max)s") % {"max": format_number(limits.queue_limit)}
+    if limits.partition is not None and limits.global_limit is not None:
+        yield gettext("Global concurrency: %(max)s per %(key)s") % {
+            "max": format_number(limits.global_limit),
+            "key": limits.partition.key,
+        }
     if limits.rate is not None:
         rate = limits.rate
         params = {
@@ -345,3 +374,5 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
             "key": limits.partition.key,
             "column": limits.partition.column,
         }
+    if limits.fair:
+        yield gettext("Keys take turns")

@@ -36,6 +36,10 @@ def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
             return style.format(_("Queue {queue} has reached its concurrency limit."), queue=name)
         if is_due and _is_at_rate_limit(job, info.effective.limits):
             return style.format(_("Queue {queue} has reached its rate limit."), queue=name)
+        if is_due and info.effective.limits.fair:
+            return style.format(
+                _("The keys of queue {queue} take turns, so newer jobs may start first."), queue=name
+            )
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         pass
     return ""
@@ -51,18 +55,20 @@ def _is_unknown(job: Job, now: datetime) -> bool:
 
 
 def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:
-    limit, partition = options.limits.global_limit, options.limits.partition
+    limits, partition = options.limits, options.limits.partition
     running = (
         Job.objects.using(job._state.db).running().filter(queue=job.queue, lease_until__gt=now).order_by()
     )
+    if limits.queue_limit is not None and running.count() >= limits.queue_limit:
+        return True
     if partition is None:
-        return limit is not None and running.count() >= limit
+        return False
     keys = [partition.get_key(data) for data in running.values_list(partition.column, flat=True)[:MAX_LIMIT]]
     own = partition.get_key(getattr(client.get_row(job.pk), partition.column))
     # Without a global limit, each key gets the queue's slots, and a whole chunk takes one.
     slots = options.limit[1] if options.limit else MAX_LIMIT
     chunk = definition.options.chunk if (definition := registry.find(job.kind)) else None
-    return keys.count(own) >= (limit or slots * (chunk.size if chunk else 1))
+    return keys.count(own) >= limits.get_key_limit(slots * (chunk.size if chunk else 1))
 
 
 def _is_at_rate_limit(job: Job, limits: Limits) -> bool:

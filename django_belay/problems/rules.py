@@ -293,7 +293,7 @@ def _explain_backlog(queue: QueueMetrics) -> str:
             "Jobs in queue %(queue)s have waited up to %(duration)s because all worker slots are busy. Add "
             "a worker or increase the concurrency."
         )
-    if limits.partition is not None:
+    if limits.partition is not None and (limits.global_limit is not None or not limits.fair):
         return _(
             "Jobs in queue %(queue)s have waited up to %(duration)s behind other jobs with the same "
             "partition key."

@@ -13,7 +13,7 @@ import pytest
 from django_belay import queues, schedules
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.contract.outcome import Awaiting, Failed, Retried, Succeeded
 from django_belay.storage.base import Ack, NewStep, NodeRow
 from django_belay.testing.clock import SimClock
 from tests.admin.test_overview import send_heartbeat
@@ -105,6 +105,28 @@ def test_workers_and_queues_stay_above_the_fold(
     for name, index in (("workers", 3), ("queues", 0)):
         row = page.locator(f"div[aria-labelledby=belay-{name}] tbody tr").nth(index).bounding_box()
         assert row["y"] + row["height"] <= 768
+
+
+def test_limits_are_not_cut_off(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
+    now = belay_clock.now()
+    later = now + timedelta(days=1)
+    rate = {"allowed": 2_000_000, "period": 60, "resource": "crm_requests", "per_key": True}
+    queues.put("customer_imports", global_limit=2, partition=("input", "tenant"), rate=rate)
+    for columns in ({}, {}, {}, {}, {"ready_at": later}, {"state": "held"}, {"state": "paused"}):
+        job = NewJob(kind="k", queue="customer_imports", input={"tenant": "acme"}, **columns)
+        storage().insert_jobs([job], now=now)
+    run(Failed(error={"error": "no answer"}), "customer_imports")
+    run(Retried(ready_at=later, error={"error": "no answer"}), "customer_imports")
+    run(Awaiting(scope="s", name="go", read_scopes=("s",), deadline=None), "customer_imports")
+    belay_clock.advance(500)
+    tab = open_tab(viewport={"width": 1400, "height": 900})
+    page = tab.open("/admin/belay/overview/")
+    assert page.get_by_role("link", name="crm_requests per 60 s").count()
+    boxes = page.locator(".belay-queues, .belay-queues td:last-child, .belay-queues td:last-child *")
+    assert boxes.evaluate_all("all => all.filter(box => box.scrollWidth > box.clientWidth).length") == 0
+    page.get_by_role("link", name="2 per tenant").click()
+    page.get_by_role("rowheader", name="acme").wait_for()
+    tab.assert_accessible()
 
 
 def create_activity(now: datetime) -> None:

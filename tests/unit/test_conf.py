@@ -250,3 +250,17 @@ def test_repr_omits_secrets() -> None:
     assert "hunter2" not in repr(config)
     with override_settings(BELAY={"ENCRYPTION_KEYS": [b"hunter2-" * 4]}):
         assert "hunter2" not in repr(conf.worker_options())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"fair": True}, "requires a 'partition'"),
+        ({"total_limit": "5"}, "use 'global_limit'"),
+        ({"partition": "meta:k", "total_limit": 0}, "Use an integer from 1"),
+        ({"partition": "meta:k", "fair": "tenant"}, "tenant"),
+    ],
+)
+def test_invalid_options_of_a_partition(options: dict[str, object], message: str) -> None:
+    [problem] = conf.read({"QUEUES": {"q": options}})[1]
+    assert message in f"{problem.message} {problem.hint}"

@@ -141,9 +141,7 @@ def _render_limits(queue: QueueMetrics, url: str) -> str:
         return link(_("View queue"), url) if url else ""
     text = "; ".join(usage.text for usage in usages)
     return format_html(
-        '<span class="belay-use" title="{}"><meter value="{}" aria-hidden="true"></meter> '
-        '<span class="belay-clip">{}</span></span>',
-        text,
+        '<span class="belay-use"><meter value="{}" aria-hidden="true"></meter> <span>{}</span></span>',
         f"{usages[0].share:.2f}",
         link(text, url),
     )
@@ -152,14 +150,16 @@ def _render_limits(queue: QueueMetrics, url: str) -> str:
 def _usages(queue: QueueMetrics) -> Iterator[Usage]:
     """Yield the current usage of each concurrency or rate limit."""
     limits, running = queue.info.effective.limits, queue.stats.running
-    if limits.global_limit is not None and limits.partition is None:
+    if limits.queue_limit is not None:
         text = _("Global concurrency: %(used)s of %(max)s")
-        yield _usage(text, running, limits.global_limit)
+        yield _usage(text, running, limits.queue_limit)
     elif queue.slots:
         yield _usage(_("Slots in use: %(used)s of %(max)s"), running, queue.slots)
     if limits.partition is not None and limits.global_limit is not None:
         params = {"max": format_number(limits.global_limit), "key": limits.partition.key}
         yield Usage(_("Global concurrency: %(max)s per %(key)s") % params, 0)
+    if limits.fair:
+        yield Usage(_("Keys take turns"), 0)
     if limits.rate is not None:
         text = _("Rate limit: %(used)s of %(max)s %(unit)s per %(period)s s")
         if limits.rate.per_key:

@@ -174,11 +174,22 @@ def _parse_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _as_json(info: QueueInfo) -> dict[str, Any]:
-    return {**dataclasses.asdict(info), "effective": queue_opts.to_json(info.effective)}
+    return {**dataclasses.asdict(info), "effective": _get_effective(info)}
+
+
+def _get_effective(info: QueueInfo) -> dict[str, Any]:
+    """Return the options that are set, including those that only the settings can give."""
+    extra = {key: getattr(info.effective.limits, key) for key in queue_opts.SETTINGS_KEYS}
+    return queue_opts.to_json(info.effective) | {key: value for key, value in extra.items() if value}
 
 
 def _row(info: QueueInfo) -> tuple[Any, ...]:
-    effective = queue_opts.to_json(info.effective)
+    effective, limits = queue_opts.to_json(info.effective), info.effective.limits
+    if limits.total_limit is not None:
+        per_key = "" if limits.global_limit is None else f"{limits.global_limit} per key, "
+        effective["global_limit"] = f"{per_key}{limits.total_limit} in total"
+    if limits.fair:
+        effective["partition"] = f"{output.printable(effective['partition'])}, fair"
     sources = {"settings": info.in_settings, "override": queues.has_overrides(info)}
     return (
         info.name,

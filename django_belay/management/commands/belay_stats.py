@@ -6,9 +6,11 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
-from django_belay.failures import stats_with_retrying
+from django_belay.failures import stats_with_retrying, stored_jobs
+from django_belay.inspection.keys import COUNTS, BusiestKeys, find_busiest_keys
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
+from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
 
 COLUMNS = (
@@ -45,6 +47,10 @@ class Command(output.PrintingCommand):
             raise CommandError(found[0].text)
         problems = [problem for problem in found if not names or problem.queue in (None, *names)]
         queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
+        busiest = _find_keys(metrics, {queue["queue"] for queue in queues})
+        for queue in queues:
+            if queue["queue"] in busiest:
+                queue["busiest"] = dataclasses.asdict(busiest[queue["queue"]])
         nodes, stats = [(worker.node, worker.status) for worker in metrics.workers], dict(metrics.storage)
         is_journal = conf.get().journal is not None
         if self.format == "json":
@@ -68,6 +74,7 @@ class Command(output.PrintingCommand):
                 output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
             else:
                 self.stdout.write("No unfinished or failed jobs. Use 'belay_jobs list' to see all jobs.")
+            self._write_keys(busiest)
             self.stdout.write(f"\nWorker processes seen recently: {len(nodes)}")
             for node, status in nodes:
                 self.stdout.write(
@@ -79,6 +86,14 @@ class Command(output.PrintingCommand):
                 self._write_journal_stats(stats)
             else:
                 self._write_postgres_stats(stats)
+
+    def _write_keys(self, busiest: dict[str, BusiestKeys]) -> None:
+        for queue, found in busiest.items():
+            if found.keys:
+                note = f" (counting stopped at {found.stopped_at:,} jobs)" if found.stopped_at else ""
+                self.stdout.write(f"\nBusiest keys of queue {output.printable(queue)}{note}")
+                rows = [[item.key or None, *(getattr(item, name) for name in COUNTS)] for item in found.keys]
+                output.write_table(self.stdout, ["key", *COUNTS], rows)
 
     def _write_postgres_stats(self, stats: dict[str, Any]) -> None:
         vacuumed, oldest = stats["vacuumed_s"], stats["transaction_s"]
@@ -101,6 +116,15 @@ class Command(output.PrintingCommand):
             f"  last write: {'none yet' if last is None else f'took {1000 * last:.1f} ms, including fsync'}\n"
             f"  inspection index: {'not being updated' if lag is None else f'{lag:.2f} s behind'}"
         )
+
+
+def _find_keys(metrics: Metrics, names: set[str]) -> dict[str, BusiestKeys]:
+    partitions = {queue.name: queue.info.effective.limits.partition for queue in metrics.queues}
+    return {
+        name: find_busiest_keys(stored_jobs(), name, partition, metrics.now)
+        for name, partition in partitions.items()
+        if name in names and partition is not None
+    }
 
 
 def _format_cell(queue: dict[str, Any], name: str) -> Any:

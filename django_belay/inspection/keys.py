@@ -1,0 +1,88 @@
+"""Count the jobs of a partitioned queue's busiest keys. Keys are part of the jobs' payloads."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from django.db import connections
+from django.db.models import F, Func, Q, QuerySet, TextField, Value
+from django.db.models.functions import Substr
+
+from django_belay.contract.admission import Partition
+from django_belay.utils.masking import is_secret_name, mask_and_truncate
+
+COUNTS: Final = ("ready", "running", "scheduled", "awaiting")
+#: The number of jobs that are read in each state.
+MAX_JOBS = 10_000
+MAX_KEYS: Final = 10
+MAX_KEY_BYTES: Final = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyCounts:
+    """The jobs of one key, which is masked and truncated. It is empty for the jobs that have none."""
+
+    key: str
+    ready: int = 0
+    running: int = 0
+    scheduled: int = 0
+    awaiting: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BusiestKeys:
+    """The busiest keys in order. ``stopped_at`` is ``MAX_JOBS`` if some jobs were not counted."""
+
+    keys: list[KeyCounts]
+    stopped_at: int | None
+
+
+class _KeyText(Func):
+    """A key of a JSON object as text. Django's key transforms would read a name like "7" as an array index."""
+
+    function = "jsonb_extract_path_text"
+    output_field = TextField()
+
+    def as_sqlite(self, compiler: Any, connection: Any, **extra: Any) -> Any:
+        template = "(SELECT CASE WHEN type IN ('true', 'false') THEN type ELSE value END FROM json_each(%(expressions)s)"
+        return self.as_sql(compiler, connection, template=template, arg_joiner=") WHERE key = ", **extra)
+
+
+def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now: datetime) -> BusiestKeys:
+    """Return the keys with the most ready and running jobs, and then those with the most other jobs."""
+    key = Substr(_KeyText(F(partition.column), Value(partition.key)), 1, 10 * MAX_KEY_BYTES)
+    jobs = jobs.filter(queue=queue).order_by()
+    if connections[jobs.db].vendor == "postgresql":  # Read the claims' indexes instead of the table.
+        jobs = jobs.order_by("priority", "ready_at")
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    stopped_at = None
+    for state in ("ready", "running", "awaiting"):
+        rows = list(jobs.filter(state=state).values_list(key, Q(ready_at__lte=now))[: MAX_JOBS + 1])
+        if len(rows) > MAX_JOBS:
+            stopped_at = MAX_JOBS
+        for text, is_due in rows[:MAX_JOBS]:
+            counts[text or ""][_classify(state, is_due)] += 1
+
+    def rank(text: str) -> tuple[int, int, str]:
+        return -counts[text]["ready"] - counts[text]["running"], -counts[text].total(), text
+
+    keys = [
+        KeyCounts(key=_mask(partition, text), **counts[text]) for text in sorted(counts, key=rank)[:MAX_KEYS]
+    ]
+    return BusiestKeys(keys=keys, stopped_at=stopped_at)
+
+
+def _classify(state: str, is_due: bool | None) -> str:
+    """Return the count that a job belongs to. ``is_due`` is ``None`` if it has no due time."""
+    if state == "ready" and is_due is False:
+        return "scheduled"
+    return "ready" if state == "awaiting" and is_due else state
+
+
+def _mask(partition: Partition, text: str) -> str:
+    return (
+        "***" if text and is_secret_name(partition.key) else mask_and_truncate(text, max_bytes=MAX_KEY_BYTES)
+    )
