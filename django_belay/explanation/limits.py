@@ -38,7 +38,10 @@ def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
             return style.format(_("Queue {queue} has reached its rate limit."), queue=name)
         if is_due and info.effective.limits.fair:
             return style.format(
-                _("The keys of queue {queue} take turns, so newer jobs may start first."), queue=name
+                _(
+                    "Waiting for a worker on queue {queue}. Its keys take turns, so newer jobs may start first."
+                ),
+                queue=name,
             )
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         pass

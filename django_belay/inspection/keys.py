@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from django.db import connections
-from django.db.models import F, Func, Q, QuerySet, TextField, Value
+from django.db.models import BooleanField, ExpressionWrapper, F, Func, Q, QuerySet, TextField, Value
 from django.db.models.functions import Substr
 
 from django_belay.contract.admission import Partition
@@ -54,13 +54,14 @@ class _KeyText(Func):
 def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now: datetime) -> BusiestKeys:
     """Return the keys with the most ready and running jobs, and then those with the most other jobs."""
     key = Substr(_KeyText(F(partition.column), Value(partition.key)), 1, 10 * MAX_KEY_BYTES)
+    due = ExpressionWrapper(Q(ready_at__lte=now), BooleanField())
     jobs = jobs.filter(queue=queue).order_by()
     if connections[jobs.db].vendor == "postgresql":  # Read the claims' indexes instead of the table.
         jobs = jobs.order_by("priority", "ready_at")
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     stopped_at = None
     for state in ("ready", "running", "awaiting"):
-        rows = list(jobs.filter(state=state).values_list(key, Q(ready_at__lte=now))[: MAX_JOBS + 1])
+        rows = list(jobs.filter(state=state).values_list(key, due)[: MAX_JOBS + 1])
         if len(rows) > MAX_JOBS:
             stopped_at = MAX_JOBS
         for text, is_due in rows[:MAX_JOBS]:

@@ -58,14 +58,12 @@ class ClaimMixin(BookmarkMixin):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         bookmarks: Mapping[str, Bookmark] = defaultdict(Bookmark) if from_start else self._bookmarks
-        locked = limited_demand and _LimitedClaim(
-            self.session,
-            bookmarks,
-            self.turns,
-            limited_demand,
-            _lease_params(round_, now),
-            from_start=from_start,
-        )
+        locked = None
+        if limited_demand is not None:
+            lease = _lease_params(round_, now)
+            locked = _LimitedClaim(
+                self.session, bookmarks, self.turns, limited_demand, lease, from_start=from_start
+            )
         return _claim(self.session, bookmarks, acks, round_, demands, limited, locked, now)
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
