@@ -49,6 +49,7 @@ from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.schedules import Schedule
 
 from .queues import LEVEL_TONES, QueueTable
+from .step_rates import get_rate_rows
 
 HOUR: Final = timedelta(hours=1)
 #: Maximum number of schedules in the overview. The schedule list shows all of them.
@@ -99,6 +100,7 @@ class OverviewAdmin(PageAdmin):
             "queue_count": len(table.queues),
             "queue_numbers": table.numeric_columns,
             "legend": _legend(outcomes) if outcomes.queues else "",
+            "rates": list(get_rate_rows(metrics.now)),
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
             "schedules": list(_schedules(request, metrics)),

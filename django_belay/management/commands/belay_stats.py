@@ -12,6 +12,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
+from django_belay.step_rates import RateUsage, read_usage
 
 COLUMNS = (
     "queue",
@@ -31,6 +32,7 @@ class Command(output.PrintingCommand):
     help = (
         "Shows current problems, job counts by queue and state, recently seen worker processes, and storage "
         "statistics. A worker process is reported as stuck if it is alive but has stopped polling for jobs. "
+        "The command also shows the busiest keys of partitioned queues, and the use of each limit in RATES. "
         "In JSON, the scheduled count includes the retrying jobs."
     )
 
@@ -51,12 +53,14 @@ class Command(output.PrintingCommand):
         for queue in queues:
             if queue["queue"] in busiest:
                 queue["busiest"] = dataclasses.asdict(busiest[queue["queue"]])
+        rates = [_describe_rate(usage) for usage in read_usage(metrics.now)]
         nodes, stats = [(worker.node, worker.status) for worker in metrics.workers], dict(metrics.storage)
         is_journal = conf.get().journal is not None
         if self.format == "json":
             data = {
                 "problems": [problem.as_dict() for problem in problems],
                 "queues": queues,
+                **({"rates": rates} if rates else {}),
                 "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
                 "journal": stats if is_journal else None,
                 "postgres": None if is_journal else stats,
@@ -75,6 +79,7 @@ class Command(output.PrintingCommand):
             else:
                 self.stdout.write("No unfinished or failed jobs. Use 'belay_jobs list' to see all jobs.")
             self._write_keys(busiest)
+            self._write_rates(rates)
             self.stdout.write(f"\nWorker processes seen recently: {len(nodes)}")
             for node, status in nodes:
                 self.stdout.write(
@@ -94,6 +99,12 @@ class Command(output.PrintingCommand):
                 self.stdout.write(f"\nBusiest keys of queue {output.printable(queue)}{note}")
                 rows = [[item.key or None, *(getattr(item, name) for name in COUNTS)] for item in found.keys]
                 output.write_table(self.stdout, ["key", *COUNTS], rows)
+
+    def _write_rates(self, rates: list[dict[str, Any]]) -> None:
+        if rates:
+            self.stdout.write("\nRate limits of steps")
+            columns = [name.replace("_", " ") for name in rates[0]]
+            output.write_table(self.stdout, columns, [list(rate.values()) for rate in rates])
 
     def _write_postgres_stats(self, stats: dict[str, Any]) -> None:
         vacuumed, oldest = stats["vacuumed_s"], stats["transaction_s"]
@@ -116,6 +127,20 @@ class Command(output.PrintingCommand):
             f"  last write: {'none yet' if last is None else f'took {1000 * last:.1f} ms, including fsync'}\n"
             f"  inspection index: {'not being updated' if lag is None else f'{lag:.2f} s behind'}"
         )
+
+
+def _describe_rate(usage: RateUsage) -> dict[str, Any]:
+    return {
+        "name": usage.name,
+        "used": usage.used,
+        "allowed": usage.rate.allowed,
+        "period": usage.rate.period_s,
+        "per_key": usage.rate.per_key,
+        "waiting": usage.waiting,
+        "booked_until": usage.booked_until,
+        "paused_keys": usage.paused_keys,
+        "paused_until": usage.paused_until,
+    }
 
 
 def _find_keys(metrics: Metrics, names: set[str]) -> dict[str, BusiestKeys]:

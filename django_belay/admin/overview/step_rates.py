@@ -1,0 +1,52 @@
+"""The overview's table of the rate limits of steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_belay._api.formatting import format_number
+from django_belay.admin.formatting import time_tag, tone_badge
+from django_belay.admin.payload import sanitize
+from django_belay.explanation.times import format_relative
+from django_belay.step_rates import RateUsage, read_usage
+
+
+def get_rate_rows(now: datetime) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield a row of ``table.html`` for each limit in ``RATES``."""
+    for usage in read_usage(now):
+        cells = {
+            _("Calls"): _render_calls(usage),
+            _("Waiting callers"): format_number(usage.waiting),
+            _("Last booked turn ends"): _render_time(usage.booked_until, now),
+            _("Pause ends"): _render_time(usage.paused_until, now),
+        }
+        yield format_html("{} {}", sanitize(usage.name), _render_badge(usage)), cells
+
+
+def _render_calls(usage: RateUsage) -> str:
+    rate = usage.rate
+    text = _("%(used)s of %(max)s per %(period)s s")
+    if rate.per_key:
+        text = _("Busiest key: %(used)s of %(max)s per %(period)s s")
+    numbers = {"used": usage.used, "max": rate.allowed, "period": rate.period_s}
+    return format_html(
+        '<span class="belay-use"><meter value="{}" max="{}" aria-hidden="true"></meter> {}</span>',
+        usage.used,
+        rate.allowed,
+        text % {name: format_number(number) for name, number in numbers.items()},
+    )
+
+
+def _render_time(at: datetime | None, now: datetime) -> str:
+    return "-" if at is None else time_tag(format_relative(at, now), at)
+
+
+def _render_badge(usage: RateUsage) -> str:
+    if not usage.paused_keys:
+        return ""
+    keys = _("paused keys: %(number)s") % {"number": format_number(usage.paused_keys)}
+    return tone_badge("wait", keys if usage.rate.per_key else _("paused"))
