@@ -44,6 +44,7 @@ nav:
       - patterns/import-file.md
       - patterns/progress-bar.md
       - patterns/fan-out.md
+      - patterns/sync-tenants.md
       - patterns/saga.md
       - patterns/payment-deadline.md
       - patterns/reminder.md

@@ -53,6 +53,11 @@ FILES = {
                 if self.name == "held":
                     request(f"save {self.email}")
 
+        class Customer(models.Model):
+            tenant_id = models.IntegerField()
+            crm_id = models.IntegerField()
+            name = models.TextField()
+
         class Album(models.Model):
             owner = models.ForeignKey("auth.User", models.CASCADE, db_constraint=False)
             job_id = models.BigIntegerField()
@@ -158,6 +163,20 @@ FILES = {
             if sku.endswith("flaky") and is_first:
                 raise ConnectionError
     """,
+    "shop/crm.py": """
+        from unittest.mock import Mock
+        from shop.service import listed, request
+
+        def list_customers(tenant_id, cursor, timeout):
+            number = int(cursor or 1)
+            text = f"tenant {tenant_id} page {number}"
+            request(text)
+            if listed("declined", text):
+                return Mock(status_code=429, headers={"Retry-After": "600"})
+            next_cursor = str(number + 1) if number < 3 else None
+            page = {"customers": [{"id": number, "name": text}], "next_cursor": next_cursor}
+            return Mock(status_code=200, json=lambda: page)
+    """,
     "shop/images.py": """
         from shop.service import request
 
@@ -166,12 +185,13 @@ FILES = {
     """,
     # The names that the tests use in the web process.
     "shop/shell.py": """
-        import hmac, json
+        import hmac, io, json
         from datetime import timedelta
         from unittest import mock
         from django.apps import apps
         from django.contrib.auth.models import User
         from django.core.files.uploadedfile import SimpleUploadedFile
+        from django.core.management import call_command
         from django.test import Client
         from django.utils import timezone
         from django_belay import client, get_job
@@ -181,10 +201,11 @@ FILES = {
         from billing.services import change_plan, subscribe, unsubscribe
         from catalog.jobs import list_catalog
         from contracts.jobs import request_signature
+        from customers.jobs import sync_tenant
         from imports.models import Upload
         from orders.services import check_out, record_payment
         from reminders.jobs import remind_to_pay
-        from shop.models import Album, Contact, Order, Product
+        from shop.models import Album, Contact, Customer, Order, Product
         from trips.jobs import book_trip
 
         def log_in(get_response):
@@ -247,8 +268,9 @@ class Site:
         self._worker = project.start_worker()
 
     def _write_project(self):
-        code = {block.title: block.text for page in PAGES for block in blocks(page)}
-        documented = code.pop("settings.py")
+        files = [block for page in PAGES for block in blocks(page) if block.title]
+        code = {block.title: block.text for block in files if block.title != "settings.py"}
+        documented = "\n".join(block.text for block in files if block.title == "settings.py")
         apps = sorted({name.partition("/")[0] for name in code})
         for name, text in {**FILES, **code, **{f"{app}/__init__.py": "" for app in apps}}.items():
             self.project.write(name, text)

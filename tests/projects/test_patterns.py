@@ -255,6 +255,37 @@ def test_bounded_fan_out_with_failures(site):
     assert sorted(site.requests()) == sorted(f"put {sku}" for sku in [*skus, "c", "d", "e", "f-flaky"])
 
 
+def test_tenant_sync_continues_after_a_kill_and_a_pause(site):
+    site.hold("tenant 1 page 2")
+    sync = site("sync_tenant.enqueue(1).id")
+    site.wait_for("tenant 1 page 2")
+    assert site("sync_tenant.enqueue(1).id") == sync
+    site("call_command('belay_queue', 'pause', 'crm_sync', stdout=io.StringIO())")
+    site.kill_worker()
+    site.start_worker()
+    site.wait_for_state(sync, "ready")
+    site.advance(seconds=5)  # Past the backoff.
+    site.wait_for_state(site("resize_photos.enqueue([]).id"), "succeeded")
+    assert site.requests() == ["tenant 1 page 1", "tenant 1 page 2"]
+    site("call_command('belay_queue', 'resume', 'crm_sync', stdout=io.StringIO())")
+    site.wait_for_state(sync, "succeeded")
+    assert site.requests() == [f"tenant 1 page {number}" for number in (1, 2, 2, 3)]
+    assert site("sorted(Customer.objects.values_list('crm_id', flat=True))") == [1, 2, 3]
+
+
+def test_tenant_sync_holds_back_every_tenant_after_a_429(site):
+    site.project.write("declined", "tenant 1 page 2")
+    for tenant in (1, 2):
+        site(f"sync_tenant.enqueue({tenant}).id")
+        site.wait_until_idle()
+    assert site.requests() == ["tenant 1 page 1", "tenant 1 page 2"]
+    site.project.write("declined")
+    site.advance(minutes=11)
+    site.wait_until_idle()
+    assert site.requests("tenant 1") == [f"tenant 1 page {number}" for number in (1, 2, 2, 3)]
+    assert site("Customer.objects.count()") == 6
+
+
 def test_progress_bar(site):
     def status():
         return site(f"browser(1).get('/albums/jobs/{job}/').json()")
