@@ -55,8 +55,8 @@ def main() -> None:
     add_postgres_option(parser)
     parser.add_argument("--storage", choices=("postgres", "journal"), help="the default is both")
     parser.add_argument("--only", choices=("throughput", "cost"))
-    parser.add_argument("--jobs", type=int, default=2_000, help="jobs in each round of the throughput test")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--jobs", type=int, default=1_000, help="jobs in each round of the throughput test")
+    parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--backlog", type=int, default=200_000, help="the size of the large backlog")
     options = parser.parse_args()
     if options.storage is None:  # Django can be set up only once per process.
