@@ -121,7 +121,7 @@ class WorkerPool:
         process = self._processes[number]
         # Another SDK's worker may have no supervisor.
         if self._rng.random() >= 0.4 or not is_own_worker(self._commands[number % len(self._commands)]):
-            self._kill_group(process.pid)
+            self.kill_group(process.pid)
             return "Whole worker killed"
         self.note_stop(process.pid)
         process.kill()
@@ -130,15 +130,17 @@ class WorkerPool:
     def kill_all(self) -> None:
         """Send SIGKILL to every worker's process group."""
         for group in self._groups:
-            self._kill_group(group)
+            self.kill_group(group)
         for process in self._processes:
             process.wait()
 
-    def _kill_group(self, group: int) -> None:
+    def kill_group(self, group: int) -> bool:
+        """Send SIGKILL to a process group if it is a worker's, and return whether it is."""
         if group in self._groups:
             self.faults.append(self._make_fault("Whole worker killed", group, time.time()))
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(group, signal.SIGKILL)
+        return group in self._groups
 
     def terminate(self) -> str:
         """Send SIGTERM to a random worker, and return the event's label."""

@@ -45,6 +45,7 @@ class Observations:
 
     options: Options
     busy: Period
+    killed_at: float
     outage: Period
     requests: list[Request]
     jobs: list[JobRecord]
@@ -68,9 +69,13 @@ class Observations:
         return max([self.outage[1], *(until for job in self.busy_jobs for until in job.backoffs)])
 
     @property
-    def healthy(self) -> list[Period]:
-        """The periods before the outage and after its backoffs."""
-        return [(self.busy[0], self.outage[0]), (min(self.recovered_at, self.busy[1]), self.busy[1])]
+    def healthy(self) -> dict[str, Period]:
+        """The periods outside the outage and its backoffs."""
+        return {
+            "before the kill": (self.busy[0], self.killed_at),
+            "after the kill": (self.killed_at, self.outage[0]),
+            "after the backoffs": (min(self.recovered_at, self.busy[1]), self.busy[1]),
+        }
 
     def get_use(self, *periods: Period) -> float:
         """Return the share of the allowance that returned pages. Per key, only the busy tenants' quotas count."""
@@ -110,9 +115,9 @@ def _check_limit(seen: Observations) -> tuple[bool, str]:
 
 
 def _check_allowance(seen: Observations) -> tuple[bool, str]:
-    use = seen.get_use(*seen.healthy)
-    before, after = (_describe_use(seen, period) for period in seen.healthy)
-    return use >= MIN_USE, f"{use:.1%} used: {before} before the outage, {after} after its backoffs"
+    use = seen.get_use(*seen.healthy.values())
+    parts = ", ".join(f"{_describe_use(seen, period)} {name}" for name, period in seen.healthy.items())
+    return use >= MIN_USE, f"{use:.1%} used: {parts}"
 
 
 def _check_jobs(seen: Observations) -> tuple[bool, str]:
@@ -164,8 +169,9 @@ def describe_metrics(seen: Observations) -> Iterator[str]:
     runs = [run.at for job in seen.busy_jobs for run in job.runs]
     yield f"Pages per busy tenant: {min(map(len, pages))} to {max(map(len, pages))}"
     yield f"Their runs per page: {len(runs) / max(sum(map(len, pages)), 1):.3f} ({len(runs)} runs)"
-    before, after = (max(_find_longest_gap(times, period) for times in pages) for period in seen.healthy)
-    yield f"Longest gap between a tenant's pages: {before:.1f} s before the outage (with the kill), {after:.1f} s after its backoffs"
+    for name, period in seen.healthy.items():
+        gap = max(_find_longest_gap(times, period) for times in pages)
+        yield f"Longest gap between a tenant's pages {name}: {gap:.1f} s"
 
     drain = (seen.busy[1], max([seen.busy[1], *(at for times in pages for at in times)]))
     yield f"Allowance used during the backoffs after the outage: {_describe_use(seen, (seen.outage[1], seen.recovered_at))}"

@@ -14,6 +14,7 @@ from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.problems import find_problems
 from django_belay.records.reserved import RETRY
+from soak.owners import find_owner
 from soak.tenants import jobs
 from soak.tenants.api import Api
 from soak.tenants.checks import JobRecord, Observations
@@ -48,7 +49,8 @@ class Scenario:
         for _ in range(options.tenants):
             self._add_tenant()
         self._run_phase("importing", options.phase)
-        self._workers.kill()
+        killed_at = time.time()
+        self._kill_worker()
         self._run_phase("after a kill", options.phase)
 
         down_at = time.time()
@@ -67,6 +69,7 @@ class Scenario:
         return Observations(
             options=options,
             busy=(self._started_at, ending_at),
+            killed_at=killed_at,
             outage=(down_at, up_at),
             jobs=self._read_jobs(),
             requests=read(self._directory, Request),
@@ -97,6 +100,15 @@ class Scenario:
             if self._ticks % PROGRESS_TICKS == 0:
                 self._show_progress(name)
             time.sleep(TICK_S)
+
+    def _kill_worker(self) -> None:
+        """Kill the worker that owns the journal if there is one, because its successor must keep the limit."""
+        journal = self._directory / "belay"
+        owner = find_owner(journal) if journal.exists() else None
+        if owner is not None and self._workers.kill_group(owner):
+            print("Whole worker killed, with the journal owner")
+        else:
+            print(self._workers.kill())
 
     def _add_tenant(self) -> None:
         tenant, now = self._tenants, time.time()

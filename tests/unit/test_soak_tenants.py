@@ -22,6 +22,7 @@ def seen():
     return Observations(
         options=Options(tenants=1, rate=1),
         busy=(0, 40),
+        killed_at=5,
         outage=(10, 20),
         requests=[*requests, Request(40, 1, 1, 200, True)],
         jobs=[replace(make_job(0, 20), backoffs=[12, 30]), make_job(1, 1), make_job(None)],
