@@ -267,6 +267,7 @@ def test_tenant_sync_continues_after_a_kill_and_a_pause(site):
     site.advance(seconds=5)  # Past the backoff.
     site.wait_for_state(site("resize_photos.enqueue([]).id"), "succeeded")
     assert site.requests() == ["tenant 1 page 1", "tenant 1 page 2"]
+    assert site(f"get_job({sync}).job.queue, get_job({sync}).state") == ["crm_sync", "ready"]
     site("call_command('belay_queue', 'resume', 'crm_sync', stdout=io.StringIO())")
     site.wait_for_state(sync, "succeeded")
     assert site.requests() == [f"tenant 1 page {number}" for number in (1, 2, 2, 3)]
