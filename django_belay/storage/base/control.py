@@ -20,6 +20,7 @@ _REASONS: Final[dict[ReasonCode, str]] = {
 }
 #: The start of the reason for a job whose exception handler stopped its retries. It shares the code ``"undone"``.
 HANDLER_REASON: Final = "its exception handler"
+SLEEP_REASON: Final = "it is sleeping, and a sleep cannot be shortened"
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -39,6 +40,10 @@ class Controlled:
     state: State | None
     reason: str | None = None
     requested: bool = False
+
+    def __bool__(self) -> bool:
+        """Prefer ``done``. For compatibility, every result that earlier releases could return is true."""
+        return self.reason != SLEEP_REASON
 
     @property
     def done(self) -> bool:

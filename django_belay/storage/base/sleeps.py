@@ -9,6 +9,7 @@ from django_belay.contract import envelope
 from django_belay.records.reserved import RETRYING_SCOPE, SLEEP
 from django_belay.records.wait_record import is_same_time, parse_utc_timestamp
 from django_belay.storage.base import Controlled, JobFilter, Storage
+from django_belay.storage.base.control import SLEEP_REASON
 
 
 def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> Iterator[Controlled]:
@@ -28,6 +29,4 @@ def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> I
         )
         # Another task of the job may have a backoff to end.
         if is_sleeping and storage.find_signal([RETRYING_SCOPE], str(job_id)) is None:
-            yield Controlled(
-                job_id=job_id, state="ready", reason="it is sleeping, and a sleep cannot be shortened"
-            )
+            yield Controlled(job_id=job_id, state="ready", reason=SLEEP_REASON)

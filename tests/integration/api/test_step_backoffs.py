@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 from io import StringIO
 from unittest.mock import Mock, patch
 
@@ -238,6 +239,7 @@ def test_sleep_can_only_be_moved_later():
         ctx.sleep("pause", HOUR)
 
     handle = start(main)
+    assert not handle.reschedule(timedelta(0))
     assert "cannot be shortened" in command("reschedule", handle.id, "--at", "now")
     assert [result.done for result in bulk.reschedule(bulk.where(queue="default"), 60)] == [False]
     assert handle.reschedule(DAY).done
