@@ -12,7 +12,7 @@ from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import time_tag, tone_badge
 from django_belay.admin.payload import sanitize
 from django_belay.explanation.times import format_relative
-from django_belay.step_rates import RateUsage, read_usage
+from django_belay.problems.step_rates import RateUsage, read_usage
 
 
 def get_rate_rows(now: datetime) -> Iterator[tuple[str, dict[str, str]]]:

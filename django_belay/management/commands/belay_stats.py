@@ -12,7 +12,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
-from django_belay.step_rates import RateUsage, read_usage
+from django_belay.problems.step_rates import RateUsage, read_usage
 
 COLUMNS = (
     "queue",

@@ -57,6 +57,7 @@ RECOMMENDED = {
 EARLIER = {
     "QUEUES": {"default": 10, "earlier": 1},
     "CRONS": {"earlier": {}},
+    "RATES": {"earlier": "1/s"},
     "CELERY": {"earlier": True},
     "META": ["earlier"],
     "IDENTITY_META": ["earlier"],

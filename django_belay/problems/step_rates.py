@@ -1,4 +1,4 @@
-"""Read the current use of the limits in ``RATES``, for the admin and ``belay_stats``. Internal."""
+"""Read the current use of the limits in ``RATES``, for the admin and ``belay_stats``."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ from django_belay.models import RateWindow, Signal
 from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_ticket_expiry_ms
-
-__all__: list[str] = []
 
 #: The number of keys whose bookings are read.
 MAX_BOOKINGS = 500
