@@ -11,9 +11,23 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from datetime import datetime
+from typing import NamedTuple
 
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
+
+
+class Hold(NamedTuple):
+    """A run's reason to keep its slot. The run with the greatest value parks first.
+
+    Attributes:
+        served: The number of calls that the awaited rate limit has admitted in the job's current turn.
+        since: When the step began to wait, which may have been in an earlier run.
+    """
+
+    served: int
+    since: datetime
 
 
 class HeldSlots:
@@ -25,7 +39,7 @@ class HeldSlots:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._held: dict[Run, int] = {}  # The value of ``served`` for each run, oldest wait first.
+        self._held: dict[Run, Hold] = {}
         self._park_requests: dict[Run, list[Future[None]]] = {}
         self.on_held: Callable[[], None] = lambda: None
 
@@ -33,15 +47,12 @@ class HeldSlots:
         return bool(self._held)
 
     @contextmanager
-    def hold(self, run: Run, served: int) -> Iterator[Future[None]]:
-        """Hold a slot, and yield a future that completes if the run must park instead.
-
-        ``served`` is the number of calls that the awaited rate limit has admitted in this run.
-        """
+    def hold(self, run: Run, hold: Hold) -> Iterator[Future[None]]:
+        """Hold a slot, and yield a future that completes if the run must park instead."""
         request: Future[None] = Future()
         with run.uninterrupted(), self._lock:
             self._park_requests.setdefault(run, []).append(request)
-            self.set_held(run, served)
+            self.set_held(run, hold)
         try:
             yield request
         finally:
@@ -51,21 +62,18 @@ class HeldSlots:
                     del self._park_requests[run]
                     self.set_held(run, None)
 
-    def set_held(self, run: Run, served: int | None) -> None:
+    def set_held(self, run: Run, hold: Hold | None) -> None:
         """Count a run's slot as held or, with ``None``, stop counting it."""
-        if served is None:
+        if hold is None:
             self._held.pop(run, None)
         else:
-            self._held[run] = served
+            self._held[run] = hold
             self.on_held()
 
     def find_excess(self, slots: int, queue: str | None = None) -> Run | None:
-        """If more than half of the slots of a queue or the process are held, return the run to park first.
-
-        That is the one that has had the longest turn under a rate limit, or else the last to start waiting.
-        """
+        """If more than half of the slots of a queue or the process are held, return the run to park first."""
         held = self._held.copy()
-        runs = [run for run in reversed(held) if queue in (None, run.job.queue)]
+        runs = [run for run in held if queue in (None, run.job.queue)]
         return max(runs, key=held.__getitem__) if len(runs) > math.ceil(slots / 2) else None
 
     def park(self, run: Run) -> None:

@@ -101,8 +101,12 @@ def make_ticket(job_id: int, now: datetime) -> int:
     return to_ms(now) * 1000 + job_id % 1000
 
 
+def get_ticket_time(ticket: int) -> datetime:
+    return from_ms(ticket // 1000)
+
+
 def get_ticket_lifetime_s(ticket: int, expires_at: datetime) -> int:
-    return math.ceil((to_ms(expires_at) - ticket // 1000) / 1000)
+    return math.ceil((expires_at - get_ticket_time(ticket)).total_seconds())
 
 
 def get_ticket_expiry_ms(ticket: int, lifetime_s: int) -> int:

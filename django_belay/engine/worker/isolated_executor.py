@@ -25,6 +25,7 @@ from typing import Any
 
 from django_belay.contract.job import Job
 from django_belay.engine.execution.runner import DecidedRun, Runner
+from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.launcher import describe_exit
@@ -83,7 +84,7 @@ class Paused:
 class Held:
     """The argument of ``HeldSlots.set_held()``, which a job's process sends to the worker process."""
 
-    served: int | None
+    hold: Hold | None
 
 
 class IsolatedExecutor:
@@ -301,7 +302,7 @@ class _JobProcess:
             if isinstance(message, Paused):
                 run.set_paused(message.is_paused)
             elif isinstance(message, Held):
-                self._services.held_slots.set_held(run, message.served)
+                self._services.held_slots.set_held(run, message.hold)
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
             else:

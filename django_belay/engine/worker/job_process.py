@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
-from django_belay.engine.held_slots import HeldSlots
+from django_belay.engine.held_slots import HeldSlots, Hold
 from django_belay.engine.isolation import ParkRequest
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
@@ -57,8 +57,8 @@ class _ForwardingSlots(HeldSlots):
         super().__init__()
         self._send = send
 
-    def set_held(self, run: Run, served: int | None) -> None:
-        self._send(Held(served))
+    def set_held(self, run: Run, hold: Hold | None) -> None:
+        self._send(Held(hold))
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:

@@ -371,8 +371,8 @@ class Producer:
         for name, queue in self._queues.items():
             running, slots = self._slots.running.get(name, 0), self._concurrency.get(name, 1)
             # Under a limit that all workers share, a process has only the slots that it has filled.
-            may_be_full = running >= slots or queue.limits.queue_limit is not None
-            run = held.find_excess(running, name) if may_be_full else None
+            is_capped = queue.limits.queue_limit is not None and not self._limits_await_acks
+            run = held.find_excess(running, name) if running >= slots or is_capped else None
             run = run or (in_process if running < slots else None)
             if run and name not in self._services.queues.paused:
                 found[name] = run

@@ -3,14 +3,19 @@
 import asyncio
 import threading
 from collections import Counter
+from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
 from django_belay import current_step, step
 from django_belay.contract.admission import Limits, Rate
+from django_belay.engine.held_slots import HeldSlots, Hold
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import current_run
 from django_belay.exceptions import StepTimeout
+from django_belay.records.slices import hash_key, to_ms
+from django_belay.records.step_limits import StepLimit, make_ticket
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
@@ -71,6 +76,34 @@ def test_waits_hold_half_of_the_slots_only_while_other_jobs_are_due(make_child, 
     worker.wait_for_claim_loop()
     eventually(lambda: Counter(map(worker.state, waiting)) == {"running": 3, "ready": 2})
     release.set()
+
+
+def test_job_that_parks_twice_leaves_no_unit_idle_and_keeps_its_place(driver):
+    store, clock = driver.store, driver.clock
+    limit = StepLimit(name="crm", allowed=1, period_s=1, key_hash=hash_key(""))
+    driver.deploy(lambda: step(name="fetch", rate="crm")(lambda: "done")(), rates={"crm": limit.rate})
+    for seconds in (60, 120):
+        store.debit_counters([(limit.pause_bucket, to_ms(clock.now()) + seconds * 1000, 1)], now=clock.now())
+        due = driver.run().ready_at
+    clock.set(due)
+    ticket = make_ticket(0, due)
+    served, refused = (store.take_step_unit(limit, ticket, lifetime_s=600, now=due) for _ in range(2))
+    assert (served, refused.ahead) == (None, 0)
+    clock.advance(2)
+    driver.bench.services.held_slots.on_held = lambda: pytest.fail("It waited behind a later ticket.")
+    assert driver.run().state == "succeeded"
+
+
+def test_longest_turn_parks_first_and_longest_wait_last(clock):
+    slots, now = HeldSlots(), clock.now()
+    holds = [Hold(9, now), Hold(1, now), Hold(0, now), Hold(0, now - timedelta(seconds=1))]
+    runs = [Mock() for _ in holds]
+    for index in (2, 0, 3, 1):
+        slots.set_held(runs[index], holds[index])
+    for run in runs[:3]:
+        assert slots.find_excess(1) is run
+        slots.park(run)
+    assert slots.find_excess(1) is None
 
 
 @pytest.mark.slow

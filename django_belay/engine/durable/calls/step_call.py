@@ -199,7 +199,7 @@ class StepCall:
                 return self._perform(function)
             except _BackOff as backoff:
                 until = backoff.until
-                if not (self._may_wait_in_place(until) and StepWait(self._attempt, until).run()):
+                if not (self._may_wait_in_place(until) and StepWait.for_backoff(self._attempt, until).run()):
                     raise
             self._has_waited = True
 
@@ -267,7 +267,7 @@ class StepCall:
                 may_wait = await self._attempt.coordinator.call(
                     decide, in_job_thread=self._policy.checks_repeatability
                 )
-                if not (may_wait and await StepWait(self._attempt, backoff.until).run_async()):
+                if not (may_wait and await StepWait.for_backoff(self._attempt, backoff.until).run_async()):
                     raise
             self._has_waited = True
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from django_belay.engine.held_slots import Hold
+
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
 
@@ -23,14 +25,16 @@ class StepWait:
     """A backoff, or a wait for a rate limit.
 
     Attributes:
-        served: See ``HeldSlots.hold()``.
-        keeps_slot: Whether to continue even if other jobs need the slot.
+        hold: If ``None``, the wait continues even if other jobs need the slot.
     """
 
     attempt: Attempt
     until: datetime
-    served: int = 0
-    keeps_slot: bool = False
+    hold: Hold | None
+
+    @classmethod
+    def for_backoff(cls, attempt: Attempt, until: datetime) -> StepWait:
+        return cls(attempt, until, Hold(served=0, since=attempt.services.clock.now()))
 
     def run(self) -> bool:
         """Block until the wait has ended. Return false if the job must be suspended instead."""
@@ -57,9 +61,9 @@ class StepWait:
         return True
 
     def _hold_slot(self) -> AbstractContextManager[futures.Future[None]]:
-        if self.keeps_slot:
+        if self.hold is None:
             return nullcontext(futures.Future())
-        return self.attempt.services.held_slots.hold(self.attempt.run, self.served)
+        return self.attempt.services.held_slots.hold(self.attempt.run, self.hold)
 
     def _split(self) -> Iterator[float]:
         services = self.attempt.services

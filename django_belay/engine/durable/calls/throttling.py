@@ -7,8 +7,8 @@
 3. If the wait is long, or another job needs the slot, the job exchanges its ticket for a *turn* and parks until
    then. A turn is the time that the limit needs for some calls. It grows with the job's history, which makes
    replays rarer as they become more expensive, while a job that soon finishes wastes little of the limit.
-4. The resumed job takes a ticket. If it has to park again before its first call, it keeps that ticket, so it
-   cannot starve. After that call, it continues as in 2.
+4. The resumed job takes a ticket. If it has to park again before its first call, it keeps that ticket's number,
+   and so comes before all later callers when it returns. After that call, it continues as in 2.
 """
 
 from __future__ import annotations
@@ -26,12 +26,19 @@ from typing import TYPE_CHECKING, NoReturn
 
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.history.index import History
+from django_belay.engine.held_slots import Hold
 from django_belay.engine.stopwatch import Stopwatch
 from django_belay.exceptions import Interrupt
 from django_belay.records.reserved import THROTTLED
 from django_belay.records.slices import to_ms
 from django_belay.records.step_history import read_value
-from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_lifetime_s, make_ticket
+from django_belay.records.step_limits import (
+    Refusal,
+    StepLimit,
+    get_ticket_lifetime_s,
+    get_ticket_time,
+    make_ticket,
+)
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
@@ -122,13 +129,14 @@ class Throttle:
         self._attempt, self._limit, self._call, self._parents = attempt, limit, call, parents
         self._services = attempt.services
         self._max_wait = timedelta(seconds=DEFAULT_WAIT_S if wait_in_place is None else wait_in_place)
+        self._can_wait_a_period = limit.cycle <= self._max_wait
         with attempt.calls.numbering_lock:
             self._throttles = attempt.throttles = attempt.throttles or Throttles(attempt.calls.history)
             self._throttles.calls.add(call)
             self._usage = self._throttles.usage[limit.identity]
             self._usage.calls += 1
         # The state of the current attempt.
-        self._ticket: int | None = None
+        self._ticket = 0
         self._refusal: Refusal | None = None
         self._counted_at: datetime | None = None
         self._moved_at: datetime | None = None
@@ -159,7 +167,8 @@ class Throttle:
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        self._ticket = self._counted_at = self._moved_at = None
+        self._ticket = 0
+        self._counted_at = self._moved_at = None
         self._is_exempt = False
         with self._attempt.run.timeout_paused(), self._throttles.waiting(self._parents):
             yield
@@ -221,7 +230,8 @@ class Throttle:
         if self._services.skips_backoffs:
             self._is_exempt = True
             return None
-        return StepWait(self._attempt, min(until, now + RENEWAL), served=usage.served, keeps_slot=must_stay)
+        hold = None if must_stay else Hold(served=usage.served, since=get_ticket_time(self._ticket))
+        return StepWait(self._attempt, min(until, now + RENEWAL), hold)
 
     def _must_stay(self) -> bool:
         """Return whether parking would repeat work, which might use up the limit again in every run."""
@@ -230,17 +240,19 @@ class Throttle:
 
     def _count_turn_units(self) -> int:
         """Return the length of a turn. A job that cannot wait a whole period in place can use only one's units."""
-        units = math.isqrt(2 * self._usage.calls)
-        return units if self._limit.cycle <= self._max_wait else min(units, self._limit.allowed)
+        units = min(self._usage.calls, math.isqrt(4 * self._usage.calls))
+        return units if self._can_wait_a_period else min(units, self._limit.allowed)
 
     def _park(self) -> NoReturn:
         """Secure the job's place, and leave the call until it is due. This blocks."""
         assert self._refusal is not None
-        assert self._ticket is not None
         usage = self._usage
         with self._attempt.run.engine():
             if usage.has_turn and not usage.served:
-                until = self._keep_ticket(self._ticket, self._refusal)
+                usage.ticket = self._ticket
+            # A ticket that stays stored leaves a unit idle if its job resumes late, so that is a last resort.
+            if usage.ticket and not self._can_wait_a_period:
+                until = self._extend_ticket(self._ticket, self._refusal)
             else:
                 until = self._book_turn(self._ticket, self._refusal)
             usage.parked_until = until
@@ -250,17 +262,17 @@ class Throttle:
                 self._attempt.steps.record(name, {**limit, "call": self._call, "ticket": usage.ticket})
         raise Throttled(until)
 
-    def _keep_ticket(self, ticket: int, refusal: Refusal) -> datetime:
+    def _extend_ticket(self, ticket: int, refusal: Refusal) -> datetime:
         now = self._services.clock.now()
         until = refusal.find_room(self._limit, 1, now)
         extension = until - now + min(self._limit.cycle, MAX_LATENESS)
         self._add(self._limit.ticket_bucket, ticket, int(extension.total_seconds()))
-        self._usage.ticket = ticket
         return until
 
     def _book_turn(self, ticket: int, refusal: Refusal) -> datetime:
         limit, usage = self._limit, self._usage
-        units = self._count_turn_units() if usage.served else 1  # It may make only one call in each run.
+        # A job that comes from a sleep or a signal may make only one call before its next wait.
+        units = self._count_turn_units() if usage.served or usage.has_turn else 1
         earliest = refusal.find_room(limit, min(units, limit.allowed), self._services.clock.now())
         book = partial(
             self._services.storage.book_turn, earliest=earliest, length=limit.cycle * units / limit.allowed
