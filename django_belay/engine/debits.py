@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -66,22 +67,21 @@ def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[
 
 
 def charge_retry(run: Run, services: Services) -> bool:
-    """Count a step's retry in the current run like a start of its job. Return false if the queue has no room."""
+    """Take a unit of the queue's rate for a step's retry in the current run. Return false if the job must park."""
     limits = services.queues.get_limits(run.job.queue)
     if limits.rate is None:
         return True
-    now = services.clock.now()
-    try:
-        if not services.storage.take_queue_units(
-            run.job.queue, limits.rate, limits.get_rate_key(run.job), now=now
-        ):
-            return False
-        run.charged_at = now
-        for write in confirm_start([run], services):
-            write()
-    except (StorageError, Snooze):
-        return False
-    return True
+    rate = replace(limits.rate, estimate=min(limits.rate.estimate, 1))
+    with suppress(StorageError):
+        for _ in range(2):  # A unit that arrives late would stop counting too early, so try once more.
+            now = services.clock.now()
+            if not services.storage.take_queue_units(
+                run.job.queue, rate, limits.get_rate_key(run.job), now=now
+            ):
+                break
+            if not rate.strict or services.clock.now() - now <= get_margin(rate) / 2:
+                return True
+    return False
 
 
 class _Changes:

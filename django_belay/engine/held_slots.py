@@ -22,10 +22,12 @@ class Hold(NamedTuple):
     """A run's reason to keep its slot. The run with the greatest value parks first.
 
     Attributes:
+        can_park: If false, the slot counts as held, but the run keeps it.
         served: The number of calls that the awaited rate limit has admitted in the job's current turn.
         since: When the step began to wait, which may have been in an earlier run.
     """
 
+    can_park: bool
     served: int
     since: datetime
 
@@ -74,7 +76,10 @@ class HeldSlots:
         """If more than half of the slots of a queue or the process are held, return the run to park first."""
         held = self._held.copy()
         runs = [run for run in held if queue in (None, run.job.queue)]
-        return max(runs, key=held.__getitem__) if len(runs) > math.ceil(slots / 2) else None
+        if len(runs) <= math.ceil(slots / 2):
+            return None
+        first = max(runs, key=held.__getitem__)
+        return first if held[first].can_park else None
 
     def park(self, run: Run) -> None:
         """End all of a run's current waits."""

@@ -6,7 +6,6 @@ import math
 import random
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 
@@ -113,8 +112,8 @@ def classify_exception(
     if _RETRY_AT in vars(error):
         retry_at = vars(error).pop(_RETRY_AT)
         return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
-    is_free = is_throttling_free and all(isinstance(exc, RetryAfter) for exc in _flatten(error))
-    if is_final(error, replace(job, attempt=job.attempt - 1) if is_free else job, options):
+    is_free = is_throttling_free and is_only_retry_after(error)  # Middleware may have replaced the error.
+    if not is_free and is_final(error, job, options):
         return Failed(error=entry)
     delay = delay_after(error, options.backoff or default_backoff, job, now=now)
     return Snoozed(until=now + delay) if is_free else Retried(ready_at=now + delay, error=entry)
@@ -170,6 +169,10 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
     return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
+
+
+def is_only_retry_after(error: BaseException) -> bool:
+    return all(isinstance(exc, RetryAfter) for exc in _flatten(error))
 
 
 def has_retry_after(error: BaseException) -> bool:

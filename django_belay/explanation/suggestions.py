@@ -15,7 +15,7 @@ from django_belay.records.shared_budget import shares_budget
 
 from .errors import MISMATCHES, get_last_error, has_error
 from .facts import JobFacts, is_over_budget
-from .timers import would_wait_again
+from .timers import find_awaited_rate, would_wait_again
 
 
 class Suggestion(NamedTuple):
@@ -59,6 +59,8 @@ def has_effect(facts: JobFacts, action: str) -> bool:
             return has_budget and (can_retry or (is_over_budget(job) and shares_budget(job)))
         case "run_now":
             is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= facts.now)
+            if job.display_state == "scheduled" and job.started_at and find_awaited_rate(job):
+                return False
             return job.state in Reschedule.states and (
                 facts.needs_approval or not (is_due or would_wait_again(job))
             )

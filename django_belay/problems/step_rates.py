@@ -48,9 +48,9 @@ def read_usage(now: datetime) -> list[RateUsage]:
 def _read_limit(name: str, rate: Rate, now: datetime) -> RateUsage:
     limit = StepLimit(name=name, allowed=rate.allowed, period_s=rate.period_s, key_hash="")
     rows = RateWindow.objects.using(stored_jobs().db)
-    slice_prefix, _ = limit.get_slice(now)
+    slice_prefix, current_slice = limit.get_slice(now)
     slices = rows.filter(
-        bucket__startswith=slice_prefix, window_start__range=limit.get_slice_range(now), count__gt=0
+        bucket__startswith=slice_prefix, window_start__range=(to_ms(now) + 1, current_slice), count__gt=0
     )
     by_key = slices.values("bucket").annotate(units=Sum("count")).order_by("-units")
     tickets = rows.filter(bucket__startswith=limit.ticket_bucket).values_list("window_start", "count")

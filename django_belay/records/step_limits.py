@@ -39,6 +39,11 @@ class StepLimit:
         return f"{json.dumps(self.name)}:{self.key_hash}"
 
     @property
+    def booking_name(self) -> str:
+        """Turns that were booked at another rate do not count."""
+        return f"{self.identity}:{self.allowed}/{self.period_s}"
+
+    @property
     def pause_bucket(self) -> str:
         return PAUSE + self.identity
 

@@ -166,7 +166,7 @@ class Finisher:
         if type(result.error) is Timeout and not result.error.args and options.timeout:
             # An exception that is sent to a thread cannot have arguments.
             result.error.args = (f"The job exceeded its timeout of {options.timeout:g} s.",)
-        is_free = result.run.has_advanced and self._has_default_attempts(result.run)
+        is_free = result.run.is_throttling_free
         try:
             return classify_exception(
                 result.error, job, options, now=now, default_backoff=backoff, is_throttling_free=is_free
@@ -174,12 +174,6 @@ class Finisher:
         except BaseException as failure:
             worker_log.exception("Could not classify the exception of job %s; marking it as failed.", job.id)
             return Failed(error=build_error_entry(failure, job, now=now))
-
-    def _has_default_attempts(self, run: Run) -> bool:
-        """Return whether the settings, the job's definition and its caller have all left ``max_attempts`` alone."""
-        settings = self._services.options
-        is_set = settings.is_max_attempts_set or run.definition.options.max_attempts is not None
-        return not is_set and run.job.max_attempts == settings.max_attempts
 
     def _report(self, result: AttemptResult, stored: StoredOutcome | None, duration_s: float) -> None:
         if result.error is None:

@@ -97,12 +97,18 @@ class Command(output.PrintingCommand):
             if found.keys:
                 note = f" (counting stopped at {found.stopped_at:,} jobs)" if found.stopped_at else ""
                 self.stdout.write(f"\nBusiest keys of queue {output.printable(queue)}{note}")
+                labels = ["scheduled or retrying" if name == "scheduled" else name for name in COUNTS]
                 rows = [[item.key or None, *(getattr(item, name) for name in COUNTS)] for item in found.keys]
-                output.write_table(self.stdout, ["key", *COUNTS], rows)
+                output.write_table(self.stdout, ["key", *labels], rows)
 
     def _write_rates(self, rates: list[dict[str, Any]]) -> None:
         if rates:
-            self.stdout.write("\nRate limits of steps")
+            note = (
+                " (per key, the use is that of the busiest key)"
+                if any(rate["per_key"] for rate in rates)
+                else ""
+            )
+            self.stdout.write(f"\nRate limits of steps{note}")
             columns = [name.replace("_", " ") for name in rates[0]]
             output.write_table(self.stdout, columns, [list(rate.values()) for rate in rates])
 

@@ -64,7 +64,7 @@ class RateMixin(StoreMixin):
         length_ms = length // timedelta(milliseconds=1)
         params = {
             "scope": BOOKING_SCOPE,
-            "name": limit.identity,
+            "name": limit.booking_name,
             "ticket_bucket": limit.ticket_bucket,
             "ticket": ticket,
             "booked_by": job_id,

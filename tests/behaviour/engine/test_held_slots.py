@@ -96,13 +96,23 @@ def test_job_that_parks_twice_leaves_no_unit_idle_and_keeps_its_place(driver):
 
 def test_longest_turn_parks_first_and_longest_wait_last(clock):
     slots, now = HeldSlots(), clock.now()
-    holds = [Hold(9, now), Hold(1, now), Hold(0, now), Hold(0, now - timedelta(seconds=1))]
+    holds = [
+        Hold(True, 9, now),
+        Hold(True, 1, now),
+        Hold(True, 0, now),
+        Hold(True, 0, now - timedelta(seconds=1)),
+    ]
     runs = [Mock() for _ in holds]
     for index in (2, 0, 3, 1):
         slots.set_held(runs[index], holds[index])
     for run in runs[:3]:
         assert slots.find_excess(1) is run
         slots.park(run)
+    assert slots.find_excess(1) is None
+    for run in runs[:2]:
+        slots.set_held(run, Hold(False, 9, now))
+    assert slots.find_excess(4) is runs[3]
+    slots.park(runs[3])
     assert slots.find_excess(1) is None
 
 

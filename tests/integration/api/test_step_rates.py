@@ -16,6 +16,7 @@ from django_belay import conf, step, steps
 from django_belay.checks import check_belay
 from django_belay.engine.durable.calls.throttling import Throttle
 from django_belay.exceptions import ConfigurationError, RetryAfter
+from django_belay.failures import group_failures
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.testing import drain, override_belay
@@ -31,6 +32,7 @@ starts = []
 @pytest.fixture(autouse=True)
 def rates(clock):
     starts.clear()
+    clock.set(clock.now().replace(minute=0, second=0, microsecond=0) + 60 * MINUTE)  # The start of a slice.
     with override_belay(RATES=RATES, STRICT_REPLAY=True):
         yield
 
@@ -203,6 +205,7 @@ def test_job_that_waits_for_a_limit_is_neither_sleeping_nor_retrying(clock):
     wait_for_index()
     call_command("belay_jobs", "show", handle.id, stdout=output)
     assert re.search(r"Waiting until .* for rate limit \W?crm", output.getvalue())
+    assert "reschedule" not in output.getvalue()
     assert not Job.objects.retrying().exists()
 
 
@@ -249,7 +252,7 @@ def test_invalid_limit_is_reported(value):
 
 @pytest.mark.parametrize("strict", [False, True])
 def test_retry_in_place_takes_a_unit_of_the_queue_or_parks(strict):
-    queues = {"default": {"rate": {"allowed": 2, "period": 600, "strict": strict}}}
+    queues = {"default": {"rate": {"allowed": 4, "estimate": 3, "period": 600, "strict": strict}}}
     with override_belay(QUEUES=queues, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5}):
         deploy(lambda: [do(what, flaky=True) for what in "ab"]).enqueue()
         assert (drain().counts, failures) == ({"snooze": 1}, {"a": 2, "b": 1})
@@ -288,3 +291,75 @@ def test_retry_after_is_free_in_a_run_that_advanced(function, settings, options,
     with override_belay(**settings):
         deploy(function, **{"max_attempts": None, **options}).using(**call).enqueue()
         assert [run.outcome for run in drain(with_scheduled=True, limit=2).runs] == outcomes
+
+
+@pytest.mark.needs_owner
+def test_free_retry_after_counts_as_retrying_until_the_job_continues(clock, caplog):
+    def main(ctx):
+        if not done:
+            advancing()
+        do("page")
+        ctx.sleep("pause", 60)
+
+    deploy(main, max_attempts=None).enqueue()
+    for expected in ([1], []):
+        assert drain().counts == {"snooze": 1}
+        wait_for_index()
+        assert [group.retrying for group in group_failures().groups] == expected
+        clock.advance(1)
+    assert caplog.text.count("raised RetryAfter") == 1
+
+
+def test_wait_of_one_task_does_not_make_the_failure_of_another_final():
+    is_down, ended = [True], []
+
+    async def call(number):
+        while is_down and len(ended) < number:
+            await asyncio.sleep(0.01)
+        if is_down:
+            raise ConnectionError
+
+    async def main():
+        once, twice = step(call), step(max_attempts=2, backoff=[60])(call)
+        tasks = [asyncio.ensure_future(one) for one in (once(0), once(1), twice(2))]
+        tasks[1].add_done_callback(ended.append)
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            ended.append(True)
+
+    handle = deploy(main).enqueue()
+    assert drain().counts == {"retry": 1}
+    is_down.clear()
+    drain(with_scheduled=True)
+    assert handle.refresh().state == "succeeded"
+
+
+@pytest.mark.needs_owner
+def test_rescheduled_job_keeps_its_turn_unless_the_limit_has_changed():
+    main = deploy(lambda: limited("fast", wait_in_place=0)("a"))
+    last = [main.enqueue() for _ in range(8)][-1]
+    drain()
+    due = last.refresh().job.ready_at
+    last.reschedule(timedelta(0))
+    drain()
+    assert last.refresh().job.ready_at == due
+    with override_belay(RATES={"fast": "1/s"}):
+        last.reschedule(timedelta(0))
+        drain()
+    assert last.refresh().job.ready_at < due
+
+
+def test_long_pause_parks_a_job_in_a_transaction():
+    def main():
+        with transaction.atomic():
+            step(name="save")(lambda: Group.objects.create(name="a").pk)()
+            limited()("a")
+
+    @step(rate="crm")
+    def rejected():
+        raise RetryAfter(3600)
+
+    deploy(lambda: rejected(), kind="programs.rejected").enqueue()
+    deploy(main).enqueue()
+    assert (drain().counts, done) == ({"retry": 1, "snooze": 1}, [])

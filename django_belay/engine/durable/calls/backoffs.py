@@ -6,12 +6,15 @@ its run stores two signals, which a later run replaces or deletes:
 - ``7`` in the scope ``$retrying`` names the step and its attempt. Queries list that scope to find these jobs.
 - ``$step_errors`` has the error. It is in the job's own scope, which every release erases with the job.
 
+A job that ``RetryAfter`` snoozes, without consuming an attempt, stores them too.
+
 Neither affects how the job runs. ``inspection/retrying.py`` ignores those that a crash or an older worker leaves.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
 
@@ -21,12 +24,12 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.outcomes import build_error_entry, is_final
+from django_belay.engine.outcomes import build_error_entry, is_final, is_only_retry_after
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Park, Snooze
-from django_belay.records.reserved import FAILED, RESCHEDULED, RETRY, RETRYING_SCOPE, STEP_ERRORS
+from django_belay.records.reserved import FAILED, FREE_RETRY, RESCHEDULED, RETRY, RETRYING_SCOPE, STEP_ERRORS
 from django_belay.records.step_history import read_value
 
 
@@ -81,12 +84,17 @@ class Backoffs:
         if self._steps.is_read_only or not self._steps.has_history:
             return
         backoff = self._find_awaited(error, parked_on)
-        if backoff is None and not self._must_clear(error):
+        free_error = error if error is not None and self._is_free(error) else None
+        if free_error is not None:
+            self._begin_free_retry()
+        elif backoff is None and not self._must_clear(error):
             return
         job, storage = self._run.job, self._services.storage
         try:
             with self._run.uninterrupted(), self._services.gate:
-                if backoff:
+                if free_error is not None:
+                    self._store_free_retry(free_error)
+                elif backoff:
                     self._store(backoff)
                 else:
                     storage.clear_signal(RETRYING_SCOPE, str(job.id))
@@ -94,6 +102,30 @@ class Backoffs:
         except Exception as failure:  # It must not replace the job's outcome.
             message = "Could not record whether job %s is retrying a step (%s)."
             worker_log.warning(message, job.id, type(failure).__name__, extra=job_log_fields(job))
+
+    def _is_free(self, error: BaseException) -> bool:
+        """Return whether an error is a ``RetryAfter`` in a run that has advanced and has the default attempts."""
+        job, options, settings = self._run.job, self._run.definition.options, self._services.options
+        is_set = settings.is_max_attempts_set or options.max_attempts is not None
+        if is_set or job.max_attempts != settings.max_attempts or not is_only_retry_after(error):
+            return False
+        return self._steps.has_advanced() and not is_final(
+            error, replace(job, attempt=job.attempt - 1), options
+        )
+
+    def _begin_free_retry(self) -> None:
+        job = self._run.job
+        self._run.is_throttling_free = True
+        message = "Job %s (%s) raised RetryAfter after a new step; retrying it without consuming an attempt."
+        worker_log.warning(message, job.id, job.kind, extra=job_log_fields(job))
+        with self._run.engine():
+            if not self._steps.find(FREE_RETRY):  # It tells later runs to delete the signals.
+                self._steps.record(FREE_RETRY, None)
+
+    def _store_free_retry(self, error: BaseException) -> None:
+        entry = build_error_entry(error, self._run.job, now=self._services.clock.now())
+        steps = entry.get("steps") or [""]
+        self._write(self._build_marker(steps[-1], 1), [entry])
 
     def _find_awaited(
         self, error: BaseException | None, parked_on: Sequence[Wait[object]]
@@ -118,26 +150,30 @@ class Backoffs:
         calls = {name.removeprefix(RETRY).rpartition(":")[0] for name in retries}
         resumed = [call for call in calls if not (is_loaded(call) or is_loaded(FAILED + call))]
         if not resumed:
-            return False
+            return is_loaded(FREE_RETRY)
         # If the job's own attempts take over from those of the step, an alert about the step must last.
         if isinstance(error, Exception) and not is_final(error, self._run.job, self._run.definition.options):
             return all(map(self._has_outcome, resumed))
         return True
 
     def _store(self, backoff: _Backoff) -> None:
-        job, storage, now = self._run.job, self._services.storage, self._services.clock.now()
-        # Parking gives the job's attempt back.
-        marker = {"step": backoff.call, "attempt": backoff.failed_attempts, "job_attempt": job.attempt - 1}
+        marker = self._build_marker(backoff.call, backoff.failed_attempts)
         first, last = (self._build_entry(backoff.call, number) for number in (1, backoff.failed_attempts))
         if backoff.call in self._tracebacks:
             last["traceback"] = self._tracebacks[backoff.call]
         else:
-            stored = storage.find_signal([RETRYING_SCOPE], str(job.id))
+            stored = self._services.storage.find_signal([RETRYING_SCOPE], str(self._run.job.id))
             if stored and stored.payload == marker:
                 return
-        storage.write_signal(
-            job_scope(job.id), STEP_ERRORS, list(map(storable_entry, (first, last))), now=now
-        )
+        self._write(marker, [first, last])
+
+    def _build_marker(self, call: str, failed_attempts: int) -> dict[str, JSON]:
+        # Parking gives the job's attempt back.
+        return {"step": call, "attempt": failed_attempts, "job_attempt": self._run.job.attempt - 1}
+
+    def _write(self, marker: dict[str, JSON], errors: Sequence[dict[str, JSON]]) -> None:
+        job, storage, now = self._run.job, self._services.storage, self._services.clock.now()
+        storage.write_signal(job_scope(job.id), STEP_ERRORS, list(map(storable_entry, errors)), now=now)
         storage.write_signal(RETRYING_SCOPE, str(job.id), marker, now=now)
 
     def _build_entry(self, call: str, number: int) -> dict[str, JSON]:

@@ -216,8 +216,6 @@ class Calls:
     def end(self, error: BaseException | None = None, *, parked_on: Sequence[Wait[object]] = ()) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
         self.steps.blocks.record_ended(self.steps, all_threads=True)
-        if isinstance(error, Exception):
-            self._run.has_advanced = self.steps.has_advanced()
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):
@@ -355,7 +353,8 @@ class Calls:
         if self.root.live_tasks:
             header = replace(header, observed=self.history.locate_outcome())
         others = {self.root.owner, *self.root.live_tasks} - {get_caller(), sequence.owner}
-        tasks = others if isinstance(sequence.owner, asyncio.Task) else ()
+        # The root has no owner once the job's function has raised, but the steps that it gathered still run.
+        tasks = others if isinstance(sequence.owner or get_caller(), asyncio.Task) else ()
         record = DeferredRecord(
             name=name, error=error, header=header, value=value, sequence=sequence, other_tasks=tasks
         )

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Iterator
 from concurrent import futures
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -22,23 +21,19 @@ CHECK_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class StepWait:
-    """A backoff, or a wait for a rate limit.
-
-    Attributes:
-        hold: If ``None``, the wait continues even if other jobs need the slot.
-    """
+    """A backoff, or a wait for a rate limit."""
 
     attempt: Attempt
     until: datetime
-    hold: Hold | None
+    hold: Hold
 
     @classmethod
     def for_backoff(cls, attempt: Attempt, until: datetime) -> StepWait:
-        return cls(attempt, until, Hold(served=0, since=attempt.services.clock.now()))
+        return cls(attempt, until, Hold(can_park=True, served=0, since=attempt.services.clock.now()))
 
     def run(self) -> bool:
         """Block until the wait has ended. Return false if the job must be suspended instead."""
-        with self._hold_slot() as park_request:
+        with self.attempt.services.held_slots.hold(self.attempt.run, self.hold) as park_request:
             for delay_s in self._split():
                 if self._must_stop():
                     return False
@@ -49,7 +44,7 @@ class StepWait:
         return True
 
     async def run_async(self) -> bool:
-        with self._hold_slot() as park_request:
+        with self.attempt.services.held_slots.hold(self.attempt.run, self.hold) as park_request:
             awaitable = asyncio.wrap_future(park_request)
             for delay_s in self._split():
                 if await self.attempt.coordinator.call(self._must_stop):
@@ -59,11 +54,6 @@ class StepWait:
                 if park_request.done():
                     return False
         return True
-
-    def _hold_slot(self) -> AbstractContextManager[futures.Future[None]]:
-        if self.hold is None:
-            return nullcontext(futures.Future())
-        return self.attempt.services.held_slots.hold(self.attempt.run, self.hold)
 
     def _split(self) -> Iterator[float]:
         services = self.attempt.services

@@ -24,13 +24,14 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+from django_belay.contract.admission import MAX_COUNT
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.stopwatch import Stopwatch
 from django_belay.exceptions import Interrupt
 from django_belay.records.reserved import THROTTLED
-from django_belay.records.slices import to_ms
+from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_history import read_value
 from django_belay.records.step_limits import (
     Refusal,
@@ -65,17 +66,19 @@ class _Usage:
     """One run's use of a limit and key. The locks let one call wait at a time, however many tasks the job has.
 
     Attributes:
-        calls: The number of calls, including replayed ones.
+        calls: The names of the calls, including replayed ones.
         served: The units taken since the run began or last booked a turn.
         has_turn: Whether the job booked a turn before taking those.
         ticket: The ticket that the job kept when it parked.
-        parked_until: When its tasks may ask again.
+        due_at: The time until which an earlier run parked. A job that resumes sooner asks once, and keeps its place.
+        parked_until: The same for this run. Its other tasks do not ask before then.
     """
 
-    calls: int = 0
+    calls: set[str] = field(default_factory=set)
     served: int = 0
     has_turn: bool = False
     ticket: int | None = None
+    due_at: datetime | None = None
     parked_until: datetime | None = None
     thread_lock: threading.Lock = field(default_factory=threading.Lock)
     task_locks: defaultdict[object, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
@@ -85,13 +88,11 @@ class Throttles:
     """The state that the rate-limited calls of one run share.
 
     Attributes:
-        usage: The use of each limit, by its identity.
-        calls: The names of the calls.
+        usage: The use of each limit, by its ``booking_name``.
     """
 
     def __init__(self, history: History) -> None:
         self.usage: defaultdict[str, _Usage] = defaultdict(_Usage)
-        self.calls: set[str] = set()
         self._all_waits = Stopwatch()
         self._nested_waits: dict[str, Stopwatch] = {}
         records = [
@@ -99,7 +100,8 @@ class Throttles:
         ]
         for record in records:
             if record["call"] not in history.steps:
-                self.usage[record["identity"]] = _Usage(has_turn=True, ticket=record["ticket"])
+                due_at = from_ms(record["until"])
+                self.usage[record["booking"]] = _Usage(has_turn=True, ticket=record["ticket"], due_at=due_at)
 
     @contextmanager
     def waiting(self, parents: Sequence[str]) -> Iterator[None]:
@@ -132,9 +134,8 @@ class Throttle:
         self._can_wait_a_period = limit.cycle <= self._max_wait
         with attempt.calls.numbering_lock:
             self._throttles = attempt.throttles = attempt.throttles or Throttles(attempt.calls.history)
-            self._throttles.calls.add(call)
-            self._usage = self._throttles.usage[limit.identity]
-            self._usage.calls += 1
+            self._usage = self._throttles.usage[limit.booking_name]
+            self._usage.calls.add(call)
         # The state of the current attempt.
         self._ticket = 0
         self._refusal: Refusal | None = None
@@ -203,7 +204,7 @@ class Throttle:
         if refusal is None:
             self._counted_at, self._moved_at = now, None
             self._usage.served += 1
-            self._usage.ticket = None
+            self._usage.ticket = self._usage.due_at = None
         return refusal
 
     def _move_unit(self, counted_at: datetime) -> None:
@@ -225,49 +226,72 @@ class Throttle:
         is_in_turn = usage.has_turn and usage.served < self._count_turn_units()
         max_wait = 2 * self._max_wait if is_in_turn and refusal.ahead else self._max_wait
         must_stay = self._must_stay()
-        if until - now > max_wait and not must_stay:
+        is_long_pause = refusal.paused_until > to_ms(now + max_wait)
+        if is_long_pause or (until - now > max_wait and not must_stay):
             self._park()
         if self._services.skips_backoffs:
             self._is_exempt = True
             return None
-        hold = None if must_stay else Hold(served=usage.served, since=get_ticket_time(self._ticket))
+        hold = Hold(can_park=not must_stay, served=usage.served, since=get_ticket_time(self._ticket))
         return StepWait(self._attempt, min(until, now + RENEWAL), hold)
 
     def _must_stay(self) -> bool:
         """Return whether parking would repeat work, which might use up the limit again in every run."""
-        is_in_limited_step = not self._throttles.calls.isdisjoint(self._parents)
+        is_in_limited_step = not self._usage.calls.isdisjoint(self._parents)
         return is_in_limited_step or self._attempt.steps.find_uncommitted() is not None
 
     def _count_turn_units(self) -> int:
         """Return the length of a turn. A job that cannot wait a whole period in place can use only one's units."""
-        units = min(self._usage.calls, math.isqrt(4 * self._usage.calls))
+        calls = len(self._usage.calls)
+        units = min(calls, math.isqrt(4 * calls))
         return units if self._can_wait_a_period else min(units, self._limit.allowed)
 
     def _park(self) -> NoReturn:
         """Secure the job's place, and leave the call until it is due. This blocks."""
         assert self._refusal is not None
-        usage = self._usage
+        usage, now = self._usage, self._services.clock.now()
         with self._attempt.run.engine():
-            if usage.has_turn and not usage.served:
-                usage.ticket = self._ticket
-            # A ticket that stays stored leaves a unit idle if its job resumes late, so that is a last resort.
-            if usage.ticket and not self._can_wait_a_period:
-                until = self._extend_ticket(self._ticket, self._refusal)
+            if usage.due_at and usage.due_at > now:
+                until = usage.due_at
+                self._leave_ticket(until)
             else:
-                until = self._book_turn(self._ticket, self._refusal)
+                until = self._find_new_place(self._refusal)
+                self._record_place(until)
             usage.parked_until = until
-            name = f"{THROTTLED}{self._call}:{2 if usage.ticket else 1}"
-            if not self._attempt.steps.find(name):
-                limit = {"rate": self._limit.name, "identity": self._limit.identity}
-                self._attempt.steps.record(name, {**limit, "call": self._call, "ticket": usage.ticket})
         raise Throttled(until)
 
-    def _extend_ticket(self, ticket: int, refusal: Refusal) -> datetime:
-        now = self._services.clock.now()
-        until = refusal.find_room(self._limit, 1, now)
-        extension = until - now + min(self._limit.cycle, MAX_LATENESS)
-        self._add(self._limit.ticket_bucket, ticket, int(extension.total_seconds()))
+    @property
+    def _reserves_unit(self) -> bool:
+        """Whether the parked job's ticket stays stored. That is a last resort, as a late job leaves its unit idle."""
+        return self._usage.ticket is not None and not self._can_wait_a_period
+
+    def _find_new_place(self, refusal: Refusal) -> datetime:
+        if self._usage.has_turn and not self._usage.served:
+            self._usage.ticket = self._ticket
+        if not self._reserves_unit:
+            return self._book_turn(self._ticket, refusal)
+        until = refusal.find_room(self._limit, 1, self._services.clock.now())
+        self._leave_ticket(until)
         return until
+
+    def _leave_ticket(self, until: datetime) -> None:
+        """Make the stored ticket last until the job has resumed, or else expire now."""
+        extension = until - self._services.clock.now() + min(self._limit.cycle, MAX_LATENESS)
+        seconds = int(extension.total_seconds()) if self._reserves_unit else -MAX_COUNT
+        self._add(self._limit.ticket_bucket, self._ticket, seconds)
+
+    def _record_place(self, until: datetime) -> None:
+        steps, number = self._attempt.steps, 1
+        while f"{THROTTLED}{self._call}:{number}" in steps.history.steps:
+            number += 1
+        place = {
+            "rate": self._limit.name,
+            "booking": self._limit.booking_name,
+            "call": self._call,
+            "ticket": self._usage.ticket,
+            "until": to_ms(until),
+        }
+        steps.record(f"{THROTTLED}{self._call}:{number}", place)
 
     def _book_turn(self, ticket: int, refusal: Refusal) -> datetime:
         limit, usage = self._limit, self._usage

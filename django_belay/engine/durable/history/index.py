@@ -19,6 +19,7 @@ from django_belay.records.reserved import (
     EFFECTS,
     FAILED,
     FORCED,
+    FREE_RETRY,
     MESSAGE_SIGNAL,
     NESTED,
     PATCH,
@@ -37,7 +38,7 @@ from django_belay.records.step_history import Header, described_steps, read_head
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
-RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS, ENDED, SHARING, THROTTLED)
+RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS, ENDED, FREE_RETRY, SHARING, THROTTLED)
 _CALLS = select(Place.STEP, Trait.CALL)
 
 

@@ -80,11 +80,11 @@ class RateOperations(Operations):
     ) -> datetime:
         _delete_ticket(txn, limit, ticket)
         start = to_datetime(floor_ms(earliest))
-        last = txn.table_row("signals", transitions.signal_key(BOOKING_SCOPE, limit.identity))
+        last = txn.table_row("signals", transitions.signal_key(BOOKING_SCOPE, limit.booking_name))
         if last and last["payload"]["job"] in txn.indexes.open:
             start = max(start, to_datetime(int(last["payload"]["until"])))
         booking = {"job": job_id, "until": floor_ms(start + length)}
-        transitions.write_signal(txn, BOOKING_SCOPE, limit.identity, booking)
+        transitions.write_signal(txn, BOOKING_SCOPE, limit.booking_name, booking)
         return start
 
 
