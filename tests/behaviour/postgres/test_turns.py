@@ -79,6 +79,7 @@ def test_keys_take_turns_without_the_index(worker, key_index, connection, caplog
 
 
 def test_claim_reads_neither_backlogs_nor_scheduled_jobs(worker, key_index, connection, clock):
+    connection.execute("TRUNCATE belay_jobs CASCADE")  # The dead rows of earlier tests would change the plan.
     connection.execute("ANALYZE belay_jobs")
     worker.add(sorted("abcde" * 600))
     worker.add("ax" * 500, priority=-1, ready_at=clock.now() + timedelta(days=1))
