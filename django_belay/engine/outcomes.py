@@ -86,11 +86,11 @@ def classify_exception(
     *,
     now: datetime,
     default_backoff: Backoff | None = None,
-    is_throttling_free: bool = False,
+    is_retry_free: bool = False,
 ) -> Outcome | None:
     """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease.
 
-    With ``is_throttling_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt.
+    With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt.
     """
     error = _primary_exception(error)
     match error:
@@ -112,7 +112,7 @@ def classify_exception(
     if _RETRY_AT in vars(error):
         retry_at = vars(error).pop(_RETRY_AT)
         return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
-    is_free = is_throttling_free and is_only_retry_after(error)  # Middleware may have replaced the error.
+    is_free = is_retry_free and is_only_retry_after(error)  # Middleware may have replaced the error.
     if not is_free and is_final(error, job, options):
         return Failed(error=entry)
     delay = delay_after(error, options.backoff or default_backoff, job, now=now)

@@ -99,7 +99,7 @@ class Run:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
-        is_throttling_free: Whether the job has raised a ``RetryAfter`` that consumes no attempt.
+        is_retry_free: Whether the job has raised a ``RetryAfter`` that consumes no attempt.
         prefetched_steps: The step history, if the claim loop has already read it.
         parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
             place. An empty name, which stands for code outside steps, never does.
@@ -134,7 +134,7 @@ class Run:
         "in_place_s",
         "is_abandoned",
         "is_first",
-        "is_throttling_free",
+        "is_retry_free",
         "job",
         "keeps_process",
         "lease",
@@ -171,7 +171,7 @@ class Run:
         self._in_user_code = False
         self.pending: Interruption | None = None
         self._sent = False
-        self.has_ended = self.is_throttling_free = False
+        self.has_ended = self.is_retry_free = False
         self.parks_until: set[str] | None = None
         self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}

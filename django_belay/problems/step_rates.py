@@ -69,7 +69,9 @@ def _read_limit(name: str, rate: Rate, now: datetime) -> RateUsage:
 
 def _read_last_booking(limit: StepLimit, now: datetime) -> datetime | None:
     jobs = stored_jobs()
-    signals = Signal.objects.using(jobs.db).filter(scope=BOOKING_SCOPE, name__startswith=limit.identity)
+    signals = Signal.objects.using(jobs.db).filter(
+        scope=BOOKING_SCOPE, name__startswith=limit.identity, name__endswith=limit.booking_suffix
+    )
     payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
     ends = {
         booking["job"]: from_ms(booking["until"]) for booking in payloads if booking["until"] > to_ms(now)

@@ -40,8 +40,12 @@ class StepLimit:
 
     @property
     def booking_name(self) -> str:
+        return self.identity + self.booking_suffix
+
+    @property
+    def booking_suffix(self) -> str:
         """Turns that were booked at another rate do not count."""
-        return f"{self.identity}:{self.allowed}/{self.period_s}"
+        return f":{self.allowed}/{self.period_s}"
 
     @property
     def pause_bucket(self) -> str:

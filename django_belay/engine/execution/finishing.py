@@ -166,10 +166,10 @@ class Finisher:
         if type(result.error) is Timeout and not result.error.args and options.timeout:
             # An exception that is sent to a thread cannot have arguments.
             result.error.args = (f"The job exceeded its timeout of {options.timeout:g} s.",)
-        is_free = result.run.is_throttling_free
+        is_free = result.run.is_retry_free
         try:
             return classify_exception(
-                result.error, job, options, now=now, default_backoff=backoff, is_throttling_free=is_free
+                result.error, job, options, now=now, default_backoff=backoff, is_retry_free=is_free
             )
         except BaseException as failure:
             worker_log.exception("Could not classify the exception of job %s; marking it as failed.", job.id)

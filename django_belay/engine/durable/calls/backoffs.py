@@ -8,7 +8,7 @@ its run stores two signals, which a later run replaces or deletes:
 
 A job that ``RetryAfter`` snoozes, without consuming an attempt, stores them too.
 
-Neither affects how the job runs. ``inspection/retrying.py`` ignores those that a crash or an older worker leaves.
+Neither signal affects how the job runs. ``inspection/retrying.py`` ignores those that a crash or an older worker leaves.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Backoffs:
 
     def _begin_free_retry(self) -> None:
         job = self._run.job
-        self._run.is_throttling_free = True
+        self._run.is_retry_free = True
         message = "Job %s (%s) raised RetryAfter after a new step; retrying it without consuming an attempt."
         worker_log.warning(message, job.id, job.kind, extra=job_log_fields(job))
         with self._run.engine():

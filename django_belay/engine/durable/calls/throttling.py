@@ -30,7 +30,7 @@ from django_belay.engine.durable.history.index import History
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.stopwatch import Stopwatch
 from django_belay.exceptions import Interrupt
-from django_belay.records.reserved import THROTTLED
+from django_belay.records.reserved import FAILED, THROTTLED
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_history import read_value
 from django_belay.records.step_limits import (
@@ -99,7 +99,7 @@ class Throttles:
             read_value(step) for step in list(history.steps.values()) if step.name.startswith(THROTTLED)
         ]
         for record in records:
-            if record["call"] not in history.steps:
+            if history.steps.keys().isdisjoint((record["call"], FAILED + record["call"])):
                 due_at = from_ms(record["until"])
                 self.usage[record["booking"]] = _Usage(has_turn=True, ticket=record["ticket"], due_at=due_at)
 
