@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
+from django_belay.records.reserved import BOOKING_SCOPE, RETRYING_SCOPE
+from django_belay.records.slices import to_ms
+from django_belay.storage.base import JobFilter
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -76,6 +79,17 @@ class EmptyCheck:
         return leftovers if self.claimed == claimed_before else None
 
 
+def _has_parked_work(services: Services, queues: Sequence[str]) -> bool:
+    """Return whether a job is parked for a short backoff, a free ``RetryAfter`` or a turn under a step's limit."""
+    storage, now_ms = services.storage, to_ms(services.clock.now())
+    ids = [int(one.name) for one in storage.list_signals(RETRYING_SCOPE) if one.payload.get("keeps_worker")]
+    ids += [
+        one.payload["job"] for one in storage.list_signals(BOOKING_SCOPE) if one.payload["until"] > now_ms
+    ]
+    filters = (JobFilter(ids=ids, states=["ready"], queue=queue) for queue in queues)
+    return bool(ids) and any(storage.list_jobs(one, limit=1) for one in filters)
+
+
 def _read_leftovers(services: Services) -> Leftovers | None:
     """Return ``None`` if the served queues have jobs that are due, running or waiting for a retry.
 
@@ -87,7 +101,7 @@ def _read_leftovers(services: Services) -> Leftovers | None:
     if any(stats.running for stats in served) or any(stats.ready for stats in unpaused):
         return None
     scheduled = [stats.queue for stats in unpaused if stats.scheduled]
-    if scheduled and storage.has_retry_ahead(scheduled, now=now):
+    if scheduled and (storage.has_retry_ahead(scheduled, now=now) or _has_parked_work(services, scheduled)):
         return None
     # A retry that was claimed between those two reads appears in neither.
     latest = storage.queue_stats(now=now) if scheduled else []

@@ -76,7 +76,8 @@ class Command(arguments.ParsingCommand):
             "--until-empty",
             action="store_true",
             help="Exit when no jobs are due, running or awaiting a retry, even after a final sweep and a check "
-            "of the schedules. Scheduled jobs, waiting jobs, retries of steps and paused queues do not keep "
+            "of the schedules. Scheduled jobs, waiting jobs, backoffs beyond a step's wait_in_place and "
+            "paused queues do not keep "
             "the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")

@@ -10,11 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from django_belay import step
+from django_belay.contract.admission import Rate
 from django_belay.contract.outcome import Awaiting
 from django_belay.engine.execution.on_failure import defer_failure
 from django_belay.engine.supervisor import cleanups, main
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.telemetry import worker_log
+from django_belay.exceptions import RetryAfter
 from django_belay.storage.base import JobFilter
 from tests.behaviour.engine.test_scheduler import entry, make_scheduler
 from tests.behaviour.engine.test_sweeper import StorageProxy, close
@@ -74,6 +76,30 @@ def test_step_that_awaits_a_retry_is_reported(bench, caplog):
     with caplog.at_level(logging.INFO, worker_log.name):
         assert exits(bench)
     assert "scheduled, sleeping or waiting to retry a step in queues: default" in caplog.text
+
+
+@pytest.mark.parametrize("cause", ["retry_after", "slot", "rate"])
+def test_job_that_was_parked_by_a_limit_counts_as_work(store, clock, cause):
+    bench = Workbench(StorageProxy(store, clock), clock, rates={"crm": Rate(allowed=1, period_s=60)})
+    slots, started = bench.services.held_slots, clock.now()
+    slots.on_held = lambda: slots.park(slots.find_excess(0))
+    options = {"retry_after": {}, "slot": {"max_attempts": 2, "wait_in_place": 5}, "rate": {"rate": "crm"}}
+
+    @step(**options[cause])
+    def fetch(page):
+        if page and clock.now() == started:
+            raise RetryAfter(2)
+
+    def sync(ctx):
+        fetch(0)
+        fetch(1)
+        ctx.sleep("next", 3600)
+
+    assert bench.run_once(sync, max_attempts=20).attempt == 0
+    assert not exits(bench)
+    clock.advance(600)
+    assert bench.run().state == "ready"
+    assert exits(bench)
 
 
 def test_all_compensations_are_enqueued(bench, monkeypatch):

@@ -37,6 +37,7 @@ class _Backoff(NamedTuple):
     failed_attempts: int
     call: str
     until: datetime
+    is_short: bool
 
 
 class Backoffs:
@@ -74,10 +75,10 @@ class Backoffs:
         self._tracebacks[call] = entry.get("traceback", "")
         return {key: entry[key] for key in ("type", "location") if key in entry}
 
-    def note_wait(self, call: str, failed_attempts: int, until: datetime) -> None:
+    def note_wait(self, call: str, failed_attempts: int, until: datetime, *, is_short: bool) -> None:
         """Note that a call is about to wait for its next attempt, which may park the job."""
         if failed_attempts:
-            self._waiting[call] = _Backoff(failed_attempts, call, until)
+            self._waiting[call] = _Backoff(failed_attempts, call, until, is_short)
 
     def end(self, error: BaseException | None, parked_on: Sequence[Wait[object]]) -> None:
         """Store or delete the signals of a job that has returned or has raised ``error``. This blocks."""
@@ -125,7 +126,7 @@ class Backoffs:
     def _store_free_retry(self, error: BaseException) -> None:
         entry = build_error_entry(error, self._run.job, now=self._services.clock.now())
         steps = entry.get("steps") or [""]
-        self._write(self._build_marker(steps[-1], 1), [entry])
+        self._write(self._build_marker(steps[-1], 1, keeps_worker=True), [entry])
 
     def _find_awaited(
         self, error: BaseException | None, parked_on: Sequence[Wait[object]]
@@ -157,7 +158,7 @@ class Backoffs:
         return True
 
     def _store(self, backoff: _Backoff) -> None:
-        marker = self._build_marker(backoff.call, backoff.failed_attempts)
+        marker = self._build_marker(backoff.call, backoff.failed_attempts, keeps_worker=backoff.is_short)
         first, last = (self._build_entry(backoff.call, number) for number in (1, backoff.failed_attempts))
         if backoff.call in self._tracebacks:
             last["traceback"] = self._tracebacks[backoff.call]
@@ -167,9 +168,15 @@ class Backoffs:
                 return
         self._write(marker, [first, last])
 
-    def _build_marker(self, call: str, failed_attempts: int) -> dict[str, JSON]:
+    def _build_marker(self, call: str, failed_attempts: int, *, keeps_worker: bool) -> dict[str, JSON]:
+        """With ``keeps_worker``, a worker with ``--until-empty`` waits for the retry."""
         # Parking gives the job's attempt back.
-        return {"step": call, "attempt": failed_attempts, "job_attempt": self._run.job.attempt - 1}
+        return {
+            "step": call,
+            "attempt": failed_attempts,
+            "job_attempt": self._run.job.attempt - 1,
+            "keeps_worker": keeps_worker,
+        }
 
     def _write(self, marker: dict[str, JSON], errors: Sequence[dict[str, JSON]]) -> None:
         job, storage, now = self._run.job, self._services.storage, self._services.clock.now()

@@ -314,7 +314,7 @@ class StepCall:
         worker_log.info(message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job))
         # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
         resume_at = until if self._is_alone() else self._attempt.services.clock.now()
-        self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, resume_at)
+        self._note_wait(resume_at)
         raise self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
 
     def _find_reason_for_new_run(self, are_connections_clean: bool) -> str | None:
@@ -335,7 +335,7 @@ class StepCall:
 
     def _back_off(self, backoff: _BackOff | Throttled) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
-        self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, backoff.until)
+        self._note_wait(backoff.until)
         if self._is_alone():
             suspension = path_checks.RetryInNewRun if isinstance(backoff, Throttled) else Snooze
             self._calls.request_stop(suspension(backoff.until))
@@ -343,6 +343,10 @@ class StepCall:
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
         return partial(Timer, self._attempt, backoff.until)
+
+    def _note_wait(self, until: datetime) -> None:
+        is_short = self._policy.is_short(until)
+        self._calls.backoffs.note_wait(self._name, self._attempt_number - 1, until, is_short=is_short)
 
     def _is_alone(self) -> bool:
         """Return whether no other task or branch of the job may be running."""
