@@ -161,7 +161,7 @@ class JoiningDeferred(DeferredOperation[T]):
 
     def _protect(self, connection: Any) -> None:
         if _can_reorder(connection):
-            prioritize_last_callback(connection, _has_priority)
+            prioritize_last_callback(connection, has_priority)
 
 
 def set_fallback(connection: Any, fallback: Callable[[], object]) -> None:
@@ -197,7 +197,7 @@ class Probe:
 class CommitProbe(Probe):
     """A probe that shows how the open block ends."""
 
-    def __init__(self, connection: Any, callback: Callable[[], None]) -> None:
+    def __init__(self, connection: Any, callback: Callable[[], object]) -> None:
         super().__init__(callback)
         self._connection = connection
         self.is_committed = False
@@ -225,7 +225,13 @@ def _is_safe(callback: object) -> bool:
     return is_probe(callback) or (isinstance(owner, Deferred) and callback == owner.run)
 
 
-def _has_priority(callback: object) -> bool:
+def always_runs(callback: object) -> bool:
+    """Return whether a callback is an operation that runs even if an earlier callback raises."""
+    owner = getattr(callback, "__self__", None)
+    return isinstance(owner, Deferred) and not owner._starts_work
+
+
+def has_priority(callback: object) -> bool:
     return is_probe(callback) or _is_joining(callback)
 
 

@@ -16,6 +16,7 @@ from django_belay.contract.settlement import is_doomed
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.instances import describe_instance, load_instance
+from django_belay.db.step_callbacks import watch_callbacks
 from django_belay.db.step_transactions import connections_need_reset, watch_block, watch_transactions
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
 from django_belay.registry import registry
@@ -41,6 +42,7 @@ def signal_hooks() -> Hooks:
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
         watch_transactions=watch_transactions,
+        watch_callbacks=watch_callbacks,
         watch_block=watch_block,
         describe_instance=describe_instance,
         load_instance=load_instance,

@@ -116,10 +116,10 @@ def last_savepoint_number(connection: Any) -> int:
     return int(connection.savepoint_state)
 
 
-def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[Callback]:
+def list_commit_callbacks(connection: Any, *, outside: str | None = "", start: int = 0) -> list[Callback]:
     """Return the pending ``on_commit()`` callbacks, except those added inside the savepoint ``outside``."""
     callbacks = (
-        callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints
+        callback for savepoints, callback, _ in connection.run_on_commit[start:] if outside not in savepoints
     )
     return [callback.callback if isinstance(callback, _Guarded) else callback for callback in callbacks]
 
@@ -159,6 +159,26 @@ class _Guarded:
                 fallback()
             self.fallbacks.clear()
             raise
+
+
+def observe_robust_callbacks(connection: Any, start: int, on_error: Callable[[Exception], None]) -> None:
+    """Pass on the exceptions of the ``robust=True`` callbacks from an index on, which Django only logs."""
+
+    def observe(callback: Callback) -> Callback:
+        def call() -> None:
+            try:
+                callback()
+            except Exception as error:
+                on_error(error)
+                raise
+
+        call.__qualname__ = getattr(callback, "__qualname__", type(callback).__name__)  # Django logs it.
+        return call
+
+    connection.run_on_commit[start:] = [
+        (savepoints, observe(callback) if is_robust else callback, is_robust)
+        for savepoints, callback, is_robust in connection.run_on_commit[start:]
+    ]
 
 
 def guard_last_callback(

@@ -10,10 +10,11 @@ from django.db import connections
 from django_belay import conf
 from django_belay._compat.django import count_commit_callbacks, is_test_block, list_commit_callbacks
 from django_belay.db import storage_for_client
+from django_belay.db.step_callbacks import EngineCallback, StepCallbacks
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import CommitProbe, is_probe, set_fallback
+from django_belay.deferred import CommitProbe, is_probe
 from django_belay.storage.base import Storage
-from django_belay.storage.base.job_transaction import WatchedTransaction
+from django_belay.storage.base.job_transaction import WatchedCallbacks, WatchedTransaction
 from django_belay.storage.postgres.statements import statement
 
 # libpq's transaction statuses. A project without PostgreSQL may have no driver to import them from.
@@ -63,12 +64,13 @@ class _Transaction:
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
         self._connection = connection
-        self._callbacks = count_commit_callbacks(connection, is_probe)
+        self.callbacks: WatchedCallbacks = StepCallbacks(connection)
+        self._callback_count = count_commit_callbacks(connection, is_probe)
         _, self._changes = self._count_changes()
 
     def has_changed(self) -> bool | None:
         connection = self._connection
-        if count_commit_callbacks(connection, is_probe) > self._callbacks:
+        if count_commit_callbacks(connection, is_probe) > self._callback_count:
             return True
         if connection.vendor not in ("postgresql", "sqlite"):
             return None
@@ -122,6 +124,5 @@ class _Transaction:
 
         if not connection.in_atomic_block:  # Django reports nothing about a manual transaction.
             return lambda: False
-        connection.on_commit(commit)
-        set_fallback(connection, commit)
-        return lambda: not committed and commit not in list_commit_callbacks(connection)
+        registered = EngineCallback(connection, commit, commit)
+        return lambda: not committed and registered not in list_commit_callbacks(connection)

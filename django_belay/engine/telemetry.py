@@ -22,7 +22,7 @@ from django_belay.contract.outcome import (
     Succeeded,
 )
 from django_belay.storage.base import Ack, AckResult, Applied, Inserted
-from django_belay.storage.base.job_transaction import WatchBlock, WatchedTransaction
+from django_belay.storage.base.job_transaction import WatchBlock, WatchedCallbacks, WatchedTransaction
 from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
@@ -78,6 +78,7 @@ class Hooks:
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
+        watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
         watch_block: Follows the end of the calling thread's ``atomic()`` blocks. See ``WatchBlock``.
         describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
         connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
@@ -98,6 +99,7 @@ class Hooks:
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
     connections_need_reset: Callable[[], bool] | None = None
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
+    watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
     watch_block: WatchBlock | None = None
     describe_instance: Callable[[Any], Any] = lambda instance: instance
     load_instance: Callable[[Any], Any] = lambda reference: reference

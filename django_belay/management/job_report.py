@@ -32,7 +32,7 @@ from django_belay.records.fork import list_points
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.reserved import DIVERGED, STATE_SIGNAL
 from django_belay.records.shared_compensations import list_undone
-from django_belay.records.step_history import read_divergences
+from django_belay.records.step_history import read_divergences, split_report
 
 PROGRAM: Final = "python manage.py"
 
@@ -193,7 +193,8 @@ def _list_payloads(row: JobRow) -> Iterator[tuple[str, object]]:
     if row.result is not None:
         yield "Result", dump(job["result"])
     if diverged := storage.find_signal(scopes, DIVERGED):
-        yield from (("Divergence", text) for text in read_divergences(diverged.payload))
+        for is_warning, text in map(split_report, read_divergences(diverged.payload)):
+            yield "Warning" if is_warning else "Divergence", text
 
 
 def _format_fields(fields: Iterable[tuple[str, object]]) -> list[str]:

@@ -21,6 +21,7 @@ from django_belay.parsing.cron import MAX_AGE
 from django_belay.problems.base import Level, Link, Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.rates import is_exhausted
+from django_belay.records.step_history import split_report
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
 
@@ -173,8 +174,15 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
 def _diverged(metrics: Metrics) -> Iterator[Problem]:
     for report in metrics.divergences:
         match report.payload:
-            case {"job": int(job_id), "text": str(detail)}:
-                text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
+            case {"job": int(job_id), "text": str(stored)}:
+                is_warning, detail = split_report(stored)
+                if is_warning:
+                    text = _(
+                        "Job %(id)s (%(kind)s) needs attention. %(detail)s "
+                        "To end this warning, run: belay_signal clear '$diverged' %(kind)s"
+                    )
+                else:
+                    text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
                 message = text % {"id": job_id, "kind": _name(report.name), "detail": printable(detail)}
                 link = Link(_("View job"), "job_change", (str(job_id),))
                 yield Problem(f"diverged:{report.name}", "warning", message, (link,))

@@ -37,6 +37,8 @@ _MAX_PATH_LENGTH: Final = 255
 VERSION: Final = 2
 #: The most divergences that are kept for one job.
 MAX_DIVERGENCES: Final = 10
+#: The start of a report that is stored with the divergences, although the job has followed its step history.
+WARNING: Final = "Warning: "
 
 
 @dataclass(slots=True, kw_only=True)  # Freezing it would slow down every step.
@@ -192,3 +194,8 @@ def read_divergences(payload: JSON) -> list[str]:
     They are stored in a signal so that they never affect a replay.
     """
     return [str(text) for text in payload] if isinstance(payload, list) else []
+
+
+def split_report(text: str) -> tuple[bool, str]:
+    """Return whether a stored report is a warning instead of a divergence, and its description."""
+    return text.startswith(WARNING), text.removeprefix(WARNING)

@@ -50,7 +50,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.step_history import read_divergences
+from django_belay.records.step_history import read_divergences, split_report
 
 from .buttons import JobButtons
 from .queries import HistoryPage, load_payload_text, read_history_page, signal_key
@@ -178,7 +178,7 @@ class JobDetailAdmin(JobListAdmin):
             "cause": cause,
             "last_error": cause and cause.message,  # For templates that override the page.
             "progress": progress,
-            "divergences": list(map(sanitize, read_divergences(job.divergences))),
+            "divergences": [split_report(sanitize(text)) for text in read_divergences(job.divergences)],
             "leading_buttons": leading,
             "other_buttons": other,
             "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,

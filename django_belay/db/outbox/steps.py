@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from typing import Any, Final, Self
 
@@ -15,6 +15,7 @@ from django_belay import db
 from django_belay._compat.django import is_test_run
 from django_belay.contract.job import Job
 from django_belay.db.outbox import table
+from django_belay.deferred import CommitProbe
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.steps import PendingStep
@@ -55,9 +56,9 @@ class StepRecorder:
     ) -> PendingStep:
         outbox, storage = self.client.outbox, self.client.storage
         if outbox is None:  # A test's temporary journal does not outlive its process.
-            return PendingStep(
-                True, partial(storage.put_step, job_id, step, ancestor_ids=ancestor_ids, now=now)
-            )
+            write = cache(partial(storage.put_step, job_id, step, ancestor_ids=ancestor_ids, now=now))
+            CommitProbe(self.client.session.connection, write)  # The step's own callbacks may raise.
+            return PendingStep(True, write)
         # Another run's record is found by its row's key or, once that row has been pruned, in the journal.
         is_new, key = True, sha256(f"{job_id}:{step.name}".encode()).hexdigest()
         with suppress(Unavailable):

@@ -38,10 +38,23 @@ def find_job_transaction() -> JobTransaction | None:
     return transaction if transaction is not None and transaction.is_active() else None
 
 
+class ReportCallbackError(Protocol):
+    def __call__(self, error: BaseException | None, *, is_robust: bool) -> None: ...
+
+
+class WatchedCallbacks(Protocol):
+    """The commit callbacks that a step adds to a transaction."""
+
+    def on_error(self, report: ReportCallbackError) -> None:
+        """Call ``report`` if one of those added so far raises, or is skipped because an earlier callback raised."""
+        ...
+
+
 class WatchedTransaction(Protocol):
     """A transaction that job code had open on the database ``alias`` when it called a step."""
 
     alias: str
+    callbacks: WatchedCallbacks
 
     @property
     def storage(self) -> Storage | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -12,7 +13,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ReplayDiverged
 from django_belay.records.reserved import DIVERGED, DIVERGED_SCOPE
-from django_belay.records.step_history import MAX_DIVERGENCES, read_divergences
+from django_belay.records.step_history import MAX_DIVERGENCES, WARNING, read_divergences, split_report
 from django_belay.storage.base import Storage
 
 
@@ -27,13 +28,23 @@ class Divergences:
         self._run, self._services, self._is_read_only = run, services, is_read_only
         self.is_strict = services.options.strict_replay and not is_read_only
         self.found: list[str] = []
+        self._reports: list[str] = []
         self._saved = 0
+        self._save_lock = threading.Lock()
 
     def add(self, problem: str, cure: str) -> None:
         text = f"{problem} {cure}"
         if text not in self.found and len(self.found) < MAX_DIVERGENCES:
             self.found.append(text)
+            if not self.is_strict:
+                self._reports.append(text)
         self.check()
+
+    def warn(self, problem: str, cure: str) -> None:
+        """Report lost work on the job. Unlike a divergence, this never fails it."""
+        text = f"{WARNING}{problem} {cure}"
+        if text not in self._reports and len(self._reports) < MAX_DIVERGENCES:
+            self._reports.append(text)
 
     def check(self) -> None:
         """Raise ``ReplayDiverged`` if the run must fail, even if the job's code has caught that before."""
@@ -42,15 +53,19 @@ class Divergences:
 
     @property
     def has_unsaved(self) -> bool:
-        return self._saved < len(self.found) and not (self.is_strict or self._is_read_only)
+        return self._saved < len(self._reports) and not self._is_read_only
 
     def read_stored(self) -> list[str]:
-        return _read_stored(self._services.storage, self._run.job.id)
+        """Return the divergences of earlier runs, without their warnings."""
+        stored = _read_stored(self._services.storage, self._run.job.id)
+        return [text for text in stored if not text.startswith(WARNING)]
 
     def save(self) -> None:
         """Store and log those that no earlier run of the job has reported. This blocks."""
-        found, run = list(self.found), self._run
-        with self._services.gate:
+        if not self.has_unsaved:
+            return
+        found, run = list(self._reports), self._run
+        with self._services.gate, self._save_lock:
             save_divergences(
                 self._services.storage, run.job, run.definition.kind, found, self._services.clock.now()
             )
@@ -58,15 +73,20 @@ class Divergences:
 
 
 def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str], now: datetime) -> None:
-    """Store and log the divergences of a job that it does not have yet."""
+    """Store and log the divergences of a job that it does not have yet. Start any other report with ``WARNING``."""
     stored = _read_stored(storage, job.id)
     new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
     if new:
         storage.write_signal(DIVERGED_SCOPE, kind, {"job": job.id, "text": (stored + new)[0]}, now=now)
         storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
     for text in new:
-        message = "Job %s (%s) diverged from its step history. %s"
-        worker_log.warning(message, job.id, job.kind, text, extra=job_log_fields(job))
+        is_warning, detail = split_report(text)
+        message = (
+            "Job %s (%s) needs attention. %s"
+            if is_warning
+            else "Job %s (%s) diverged from its step history. %s"
+        )
+        worker_log.warning(message, job.id, job.kind, detail, extra=job_log_fields(job))
 
 
 def _read_stored(storage: Storage, job_id: int) -> list[str]:

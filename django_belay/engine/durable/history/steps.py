@@ -198,7 +198,19 @@ class Steps(StepCosts):
             self._remember(step, step.value, header)
         self._uncommitted[step.name] = uncommitted
         self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
+        for transaction in transactions:
+            transaction.callbacks.on_error(partial(self._report_callback, step.name))
         self._raise_if_stopped(status)
+
+    def _report_callback(self, name: str, error: BaseException | None, *, is_robust: bool) -> None:
+        skipped = "" if is_robust else ", so Django skipped any later callbacks"
+        self.divergences.warn(
+            f"Step {name!r} committed, but an on_commit() callback raised {type(error).__name__}{skipped}. "
+            "A retry does not call the step's callbacks again.",
+            "Check whether their work is missing, and move it to the next step.",
+        )
+        with self._run.uninterrupted():
+            self.retry(self.divergences.save)
 
     def _mark_transaction(self, name: str, price: Cost | NewStep = FREE) -> RunStatus:
         """Charge for a step outside its transaction, and place it after all records so far."""
@@ -314,10 +326,13 @@ class Steps(StepCosts):
         unrecorded_cost: Cost | Exception = FREE
         try:
             with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
+                watched = services.hooks.watch_callbacks()
                 with run.user_code():
                     value = body()
                     unrecorded_cost = resolve_cost(spec.cost, value)
                 run.check()
+                for callbacks in watched:
+                    callbacks.on_error(partial(self._report_callback, spec.name))
                 self.blocks.record_ended(self)
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
