@@ -156,26 +156,35 @@ def enqueue_job(
 
 
 def fork(
-    job_id: int | str, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+    job_id: int | str,
+    from_step: str | None = None,
+    *,
+    budget: Budget | None = None,
+    force: bool = False,
+    replace: bool = False,
 ) -> JobHandle:
     """Enqueue a copy of a job that keeps the steps before ``from_step``, in the current transaction.
 
-    The original keeps its state. The fork has no unique key, parent, workflow or schedule. The compensations that
-    it keeps run only once both jobs have failed or been cancelled.
+    The fork has no unique key, parent, workflow or schedule. The compensations that it keeps run only once both
+    jobs have failed or been cancelled.
 
     Args:
         job_id: The ID of the original job.
         from_step: The name of the first step, wait, sleep, approval or spawn to run again. By default, the
-            fork continues where the original stopped.
+            fork starts at the first step whose undo has run, or else where the original stopped.
         budget: The fork's limits. An omitted limit is the original's. Kept steps cost nothing.
         force: Keep steps although their compensations may have started. The fork never runs those.
+        replace: Cancel the original without running its ``finally`` blocks. The fork starts once the original
+            has stopped and has undone the work that the fork doesn't keep. Otherwise the original is unchanged.
 
     Raises:
         JobNotFound: The job does not exist.
         InvalidInput: The name is unknown or ambiguous, or the job cannot be forked at that point.
         PayloadErased: The job, or a child job that the fork would keep, was erased.
     """
-    return JobHandle.of_insertion(insert_fork(control.resolve_id(job_id), from_step, budget, force=force))
+    return JobHandle.of_insertion(
+        insert_fork(control.resolve_id(job_id), from_step, budget, force=force, replace=replace)
+    )
 
 
 def cancel(

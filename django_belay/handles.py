@@ -196,12 +196,17 @@ class JobHandle(Generic[R_co]):
         return self._control(Retry.with_budget(budget, force=force), join)
 
     def fork(
-        self, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+        self,
+        from_step: str | None = None,
+        *,
+        budget: Budget | None = None,
+        force: bool = False,
+        replace: bool = False,
     ) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
         self._require_insert()
         return JobHandle.of_insertion(
-            insert_fork(control.resolve_id(self.id), from_step, budget, force=force)
+            insert_fork(control.resolve_id(self.id), from_step, budget, force=force, replace=replace)
         )
 
     def replay(self) -> Replay:
@@ -284,10 +289,15 @@ class JobHandle(Generic[R_co]):
         return cast(R_co, await sync_to_async(results.decode_typed_result)(job))
 
     async def afork(
-        self, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+        self,
+        from_step: str | None = None,
+        *,
+        budget: Budget | None = None,
+        force: bool = False,
+        replace: bool = False,
     ) -> JobHandle[R_co]:
         """Async variant of ``fork()``."""
-        return await sync_to_async(self.fork)(from_step, budget=budget, force=force)
+        return await sync_to_async(self.fork)(from_step, budget=budget, force=force, replace=replace)
 
     acancel = make_async_method(cancel)
     aretry = make_async_method(retry)

@@ -19,7 +19,8 @@ from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
 from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
-from django_belay.engine.durable.cleanup.compensations import register_step
+from django_belay.engine.durable.cleanup import known_steps
+from django_belay.engine.durable.cleanup.undo import check_options as check_undo
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
 from django_belay.engine.durable.context.sync_context import JobContext, get_context
@@ -76,6 +77,8 @@ def step(
     wait_in_place: Duration | None = None,
     rate: str | None = None,
     rate_key: _rate_options.RateKey = None,
+    undo: Callable[..., Any] | None = None,
+    undo_unfinished: bool = False,
 ) -> Callable[[F], F]: ...
 def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Make a function or method, sync or async, a durable step.
@@ -90,6 +93,10 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       synchronous function.
     - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
       replayed whatever their values are.
+    - ``undo``: A step that undoes each finished call if the job is cancelled or fails for good. It gets the
+      arguments that it names, and the return value as ``result``.
+    - ``undo_unfinished``: Also undo a call that failed, was interrupted or was rolled back, instead of
+      reporting it. ``result`` is then ``None``.
     - ``rate``: The name of a limit in ``BELAY["RATES"]``. Each attempt waits until the limit has room.
     - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
@@ -118,6 +125,8 @@ def _decorate(
     ignore_args: Collection[str] = (),
     rate: str | None = None,
     rate_key: _rate_options.RateKey = None,
+    undo: Callable[..., Any] | None = None,
+    undo_unfinished: bool = False,
     **options: Any,
 ) -> Callable[..., Any]:
     if not (inspect.isfunction(function) or inspect.ismethod(function)):
@@ -136,7 +145,17 @@ def _decorate(
     _rate_options.check_options(rate, rate_key, signature, where=where)
     name = function.__name__ if name is None else name
     check_step_name(name)
-    allowed = (*_JOB_OPTIONS, "name", "cost", "atomic", "ignore_args", "rate", "rate_key")
+    allowed = (
+        *_JOB_OPTIONS,
+        "name",
+        "cost",
+        "atomic",
+        "ignore_args",
+        "rate",
+        "rate_key",
+        "undo",
+        "undo_unfinished",
+    )
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
     given = {option for option, value in options.items() if value is not None}
     definition = StepDefinition(
@@ -149,7 +168,10 @@ def _decorate(
         given=given,
         rate=rate,
         rate_key=rate_key,
+        undo=undo,
+        undo_unfinished=undo_unfinished,
     )
+    check_undo(definition, where=where)
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.
         definitions.append(definition)
     parameters = signature.parameters
@@ -182,7 +204,7 @@ def _decorate(
                 for key, value in arguments.items()
                 if type(value) not in SCALARS and key not in ignored
             },
-            [arguments.get(key) for key in ignored],
+            arguments,
             None
             if rate is None
             else _rate_options.get_limit(definition, attempt.services.options.rates, signature, arguments),
@@ -192,7 +214,7 @@ def _decorate(
             body = functools.partial(limit, body, retries.timeout, call.get_waited_s)
         return call.create_coroutine(body) if is_async else call.run(body)
 
-    register_step(wrapper, name)
+    known_steps.register(wrapper, definition)
     return markcoroutinefunction(wrapper) if is_async else wrapper
 
 

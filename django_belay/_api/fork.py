@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from functools import partial
 
 from django_belay import conf
 from django_belay._api import control, enqueue
@@ -15,22 +17,25 @@ from django_belay.contract.validation import check_budget, check_text
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
+from django_belay.records import replacement
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.records.fork import cut_history
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
 from django_belay.records.shared_budget import get_ancestors, shares_budget
-from django_belay.records.shared_compensations import find_trailing
+from django_belay.records.shared_compensations import find_trailing, leaves_undo
 from django_belay.records.step_history import find_foreign_step
-from django_belay.storage.base import NewStep
+from django_belay.storage.base import Controlled, Inserted, NewStep
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 
 
-def insert_fork(job_id: int, from_step: str | None, budget: Budget | None, *, force: bool) -> Insertion:
+def insert_fork(
+    job_id: int, from_step: str | None, budget: Budget | None, *, force: bool, replace: bool = False
+) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
-    row, history = prepare_fork(job_id, from_step, budget, force=force)
+    row, history = prepare_fork(job_id, from_step, budget, force=force, replace=replace)
     if from_step is not None and (compensation := find_trailing([step.name for step in history])):
         logger.warning(
             "The fork of job %s shares the compensation %r, which was declared directly before %r and runs at "
@@ -39,11 +44,22 @@ def insert_fork(job_id: int, from_step: str | None, budget: Budget | None, *, fo
             compensation,
             from_step,
         )
-    return enqueue.insert_rows([row], conf.clock().now(), history=history)
+    if not replace:
+        return enqueue.insert_rows([row], conf.clock().now(), history=history)
+    state = control.get_row(job_id).state
+
+    def announce(inserted: Sequence[Inserted]) -> None:
+        enqueue.send_job_enqueued([row], inserted)
+        if not is_terminal(state):
+            result = Controlled(job_id=job_id, state="running" if state == "running" else "cancelled")
+            follow_up = partial(control.follow_up, replacement.CANCEL, [result])
+            control.after_commit(follow_up, description=f"replacing job {job_id}")
+
+    return enqueue.insert_rows([row], conf.clock().now(), history=history, replaces=job_id, then=announce)
 
 
 def prepare_fork(
-    job_id: int, from_step: str | None, budget: Budget | None, *, force: bool
+    job_id: int, from_step: str | None, budget: Budget | None, *, force: bool, replace: bool = False
 ) -> tuple[NewJob, list[NewStep]]:
     """Return the row and the steps of a fork without storing them, or raise the reason to reject it."""
     if from_step is not None:
@@ -60,11 +76,29 @@ def prepare_fork(
     foreign = find_foreign_step(steps)
     if foreign:
         raise InvalidInput(f"Cannot fork job {job_id} because only the Elixir SDK can read {foreign.name!r}.")
+    replacement.check_original(
+        job_id, job.state, {step.name for step in steps}, shares=False, replaces=replace
+    )
     point, kept = cut_history(job, steps, from_step, force=force)
     # The copies have no cost, because the original paid for them.
     copies = [NewStep(name=step.name, value=step.value or b"null") for step in kept]
-    history = [*_copy_child_outcomes(job_id, steps, kept), *copies]
+    history = [
+        *_list_waits(job, steps, kept, replace=replace),
+        *_copy_child_outcomes(job_id, steps, kept),
+        *copies,
+    ]
     return join_line(_build_row(job, point, budget or Budget())), history
+
+
+def _list_waits(job: Job, steps: Sequence[Step], kept: Sequence[Step], *, replace: bool) -> list[NewStep]:
+    """Return a record for each job whose cleanup could otherwise undo the fork's new work."""
+    originals = replacement.list_originals(steps)  # The job may itself be a fork that has not started.
+    if replace or (job.state in ("failed", "cancelled") and leaves_undo(job.id, steps, kept)):
+        originals.append(replacement.Original(job_id=job.id, is_replaced=replace, length=len(steps)))
+    return [
+        NewStep(name=f"{replacement.FOLLOWS}{one.job_id}", value=envelope.encode(asdict(one)))
+        for one in originals
+    ]
 
 
 def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:

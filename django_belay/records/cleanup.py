@@ -30,8 +30,10 @@ INTERRUPTED: Final = CLEANUP + "interrupted"
 UNDONE: Final = CLEANUP + "undone"
 #: The step that precedes the first compensation. Its value is the cancellation's number.
 COMPENSATING: Final = CLEANUP + "compensating"
+#: The step of a job that a fork has replaced. Its value is the fork's ID.
+REPLACED: Final = CLEANUP + "replaced"
 #: A job that has one of these steps cannot be retried, because its history no longer describes its work.
-CLEANED_UP: Final = (STARTED, COMPENSATING)
+CLEANED_UP: Final = (STARTED, COMPENSATING, REPLACED)
 #: The steps that prevent a retry without ``force``.
 NOT_RESUMABLE: Final = (*CLEANED_UP, UNDONE)
 #: The end of the unique key of a cleanup job that runs compensations instead of replaying the job.

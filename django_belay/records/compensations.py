@@ -1,26 +1,31 @@
-"""The records of ``ctx.on_abort()``: declarations, withdrawals, and how their transactions ended.
+"""The records of compensations: declarations, withdrawals, and how their transactions ended.
 
 Both kinds of record are written at once, even inside an ``atomic()`` block, because a rollback does not undo a call
 to an API. A record in a block is *tentative*, and an ``ENDED`` record later gives its ``BlockResult``. If the block runs
 again, the same call can write another *version* of the record, such as ``$abort:call:release()#1~2``.
+
+The *undo* of a ``@step`` call is declared before the call runs, and is never tentative. It applies if the step has a
+record, which also holds the result for it. The one write of that record therefore decides both, whatever crashes or rolls
+back. An attempt with other arguments writes another version.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import count
+from itertools import count, takewhile
 from typing import Final
 
-from django_belay.contract.job import JSON, Step
+from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
-from django_belay.records.reserved import ABORT, SPAWN
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.records.reserved import ABORT, SPAWN, UNDO
 from django_belay.records.step_history import find_marked_step, read_value
 
 #: The step that precedes a job's first declaration.
 DECLARED: Final = ABORT + "declared"
-#: The prefixes of the calls that ``ctx.on_abort()`` has stored, and of their withdrawals.
+#: The prefixes of the declarations, including undos, and of their withdrawals.
 COMPENSATION: Final = ABORT + "call:"
 WITHDRAWN: Final = ABORT + "withdrawn:"
 #: The prefix of the result of a tentative record.
@@ -43,6 +48,24 @@ class BlockResult(StrEnum):
         if not survivors:
             return cls.DISCARDED
         return cls.KEPT if set(survivors) == set(steps) else cls.MIXED
+
+
+class Unfinished(StrEnum):
+    """What happens if a job is aborted, and a step with an undo has started but has no result."""
+
+    UNDO = "undo"
+    REPORT = "report"
+    IGNORE = "ignore"  # The step is atomic, so it had no effect.
+
+
+def name_undo(call: str, undo: str) -> str:
+    """Return the name of the declaration for a ``@step`` call, given the name of the step that undoes it."""
+    return f"{UNDO}{call}/:{undo}()"
+
+
+def find_undone_step(declaration: str) -> str | None:
+    """Return the ``@step`` call that a declaration undoes, or ``None`` if ``ctx.on_abort()`` made it."""
+    return declaration.removeprefix(UNDO).rpartition("/:")[0] if declaration.startswith(UNDO) else None
 
 
 def is_work(name: str) -> bool:
@@ -125,33 +148,31 @@ def list_declarations(steps: Iterable[Step]) -> dict[str, tuple[Step, bool]]:
     }
 
 
-def list_compensations(steps: Iterable[Step]) -> list[Step]:
+def list_standing(steps: Iterable[Step]) -> list[Step]:
     """Return the declarations that were neither withdrawn nor discarded, newest first."""
-    declarations = reversed(list_declarations(steps).values())
-    return [step for step, is_withdrawn in declarations if not is_withdrawn]
+    # If a deployment has renamed an undo between two attempts of its step, only the later name counts.
+    latest = {find_undone_step(call) or call: entry for call, entry in list_declarations(steps).items()}
+    return [step for step, is_withdrawn in reversed(latest.values()) if not is_withdrawn]
 
 
-def describe_rollbacks(steps: Sequence[Step]) -> Iterator[str]:
-    """Describe the compensations of an aborted job that may be missing or wrong because of a rollback."""
-    results, declarations = read_block_results(steps), list_declarations(steps)
-    for step, is_withdrawn in declarations.values():
-        if results[step.name] == BlockResult.MIXED and not is_withdrawn:
-            yield (
-                f"Its compensation {get_step_name(step.name)!r} was kept, although its transaction rolled back "
-                "some steps. Check that it did not get the ID of a row that was never committed, and move the "
-                "steps that don't write to the database out of the transaction."
-            )
-    declared = [_read_call(step) for step, _ in declarations.values()]
-    for step in steps:
-        is_discarded = step.name.startswith(COMPENSATION) and get_call(step.name) not in declarations
-        if is_discarded and _read_call(step) not in declared:
-            yield (
-                f"Its compensation {get_step_name(step.name)!r} was discarded, because its transaction rolled "
-                "back. That is right for database writes. If it undoes other work, call ctx.on_abort() outside "
-                "the transaction."
-            )
+def list_compensations(steps: Collection[Step]) -> list[Step]:
+    """Return the declarations to run if the job is aborted, newest first."""
+    recorded = get_recorded(steps)
+    return [
+        step for step in list_standing(steps) if find_unfinished(step, recorded) in (None, Unfinished.UNDO)
+    ]
 
 
-def _read_call(declaration: Step) -> tuple[str, JSON]:
-    value = read_value(declaration)  # The sweeper must not fail on a value that it doesn't know.
-    return get_step_name(declaration.name), value.get("input") if isinstance(value, dict) else None
+def get_recorded(steps: Iterable[Step]) -> dict[str, Step]:
+    """Return the records from before the first compensation, which all attempts of the cleanup job agree on."""
+    return {step.name: step for step in takewhile(lambda step: step.name != COMPENSATING, steps)}
+
+
+def find_unfinished(declaration: Step, recorded: Container[str]) -> Unfinished | None:
+    """If a declaration is the undo of a step that has no result, return what to do about that."""
+    step = find_undone_step(declaration.name)
+    if step is None or step in recorded:
+        return None
+    return Unfinished(
+        read_value(declaration).get("unfinished", Unfinished.REPORT)
+    )  # It may have been erased.

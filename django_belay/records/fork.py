@@ -10,6 +10,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import InvalidInput
 from django_belay.records import cleanup
+from django_belay.records.compensations import is_work
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import (
     ANSWER,
@@ -24,7 +25,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.shared_compensations import copy_compensations
+from django_belay.records.shared_compensations import copy_compensations, list_undone_steps
 from django_belay.records.step_history import described_steps, find_marked_step, read_header, without_until
 
 _MAX_CHOICES: Final = 30
@@ -57,10 +58,20 @@ def _is_call(name: str) -> bool:
 def cut_history(
     job: Job, steps: Sequence[Step], name: str | None, *, force: bool = False
 ) -> tuple[str | None, list[Step]]:
-    """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
-    if name is None:
+    """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``.
+
+    Without a name or ``force``, the point is the first step whose undo has started, if there is one.
+    """
+    earlier = steps
+    undone = [] if name is not None or force else list_undone_steps(steps)
+    if undone:
+        points = list_points(job, steps)
+        name = min(undone, key=lambda call: points[call])
+        earlier = _list_earlier(steps, points[name])
+        if any(is_work(step.name) for step in earlier):  # A handler may have undone that work too.
+            _check_can_continue(job, steps)
+    elif name is None:
         _check_can_continue(job, steps)
-        earlier = steps
     else:
         points = list_points(job, steps)
         name = _resolve(job, points, name)
@@ -79,7 +90,7 @@ def cut_history(
 
 
 def _check_can_continue(job: Job, steps: Sequence[Step]) -> None:
-    """Raise ``InvalidInput`` unless a fork can keep the whole history and continue after it."""
+    """Raise ``InvalidInput`` if the job's handlers have run, so that only a person can choose the fork point."""
     recorded = {step.name for step in steps}
     if cleanup.STARTED in recorded:
         raise InvalidInput(

@@ -107,7 +107,10 @@ ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
 FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced retry passes over.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
-SHARING = _step("$sharing:<stage>", "The compensations that a job shares with forks.", _HIDDEN, _NOT_FORKED)
+UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
+SHARING = _step(
+    "$sharing:<stage>", "What a job shares with forks, or waits for as one.", _HIDDEN, _NOT_FORKED
+)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 THROTTLED = _step(
@@ -135,6 +138,7 @@ CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job, and
 IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
 AWAITED = _signal("$awaited", "The children that a serial job, or its descendant, waits for.", _HIDDEN)
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
+STOPPED = _signal("$stopped", "Wakes the forks that wait for a replaced job or a cleanup job.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
 ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)

@@ -25,6 +25,7 @@ from django_belay.records.compensations import (
     BLOCK_KEY,
     COMPENSATION,
     DECLARED,
+    find_undone_step,
     get_call,
     get_step_name,
     get_withdrawal,
@@ -88,6 +89,23 @@ def list_undone(steps: Sequence[Step]) -> list[Step]:
     return list_compensations(steps) if any(step.name == COMPENSATING for step in steps) else []
 
 
+def list_undone_steps(steps: Sequence[Step]) -> list[str]:
+    """Return the ``@step`` calls that a fork must make again, because their undos have started."""
+    if not any(step.name == COMPENSATING for step in steps):
+        return []
+    declarations = _match_declarations(steps, steps).values()
+    calls = (find_undone_step(step.name) for step, is_withdrawn in declarations if not is_withdrawn)
+    return list(filter(None, calls))
+
+
+def leaves_undo(job_id: int, steps: Sequence[Step], kept: Sequence[Step]) -> bool:
+    """Return whether a job has an undo that it doesn't share with a fork whose history is ``kept``."""
+    shared = merge_lists(kept).get(f"{SHARED}{job_id}", set())
+    return any(
+        find_undone_step(one.name) and identify(one) not in shared for one in list_compensations(steps)
+    )
+
+
 def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
     listed = ", ".join(repr(name) for name in dict.fromkeys(map(get_step_name, names)))
     return InvalidInput(
@@ -135,7 +153,7 @@ def copy_compensations(
 def find_trailing(names: Sequence[str]) -> str | None:
     """Return the step of a compensation in a fork's history that no kept work follows, unless it is withdrawn."""
     for name in takewhile(lambda name: not is_work(name), reversed(names)):
-        if name.startswith(COMPENSATION) and get_withdrawal(name) not in names:
+        if name.startswith(COMPENSATION) and not find_undone_step(name) and get_withdrawal(name) not in names:
             return get_step_name(name)
     return None
 
@@ -148,12 +166,16 @@ def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str
         if any(is_work(name) and name in reused for name in described_steps(step)):
             reused.update(_get_parents(step))
     declarations, matches = list_declarations(steps), {}
+    to_run = {step.name for step in list_compensations(steps)}
     for step in kept:
         call = get_call(step.name)
         if call not in declarations or not reused.issuperset(_get_parents(step)[-1:]):
             continue  # A step that starts again does new work, and declares its own compensation.
+        latest, is_withdrawn = declarations[call]
+        undone = find_undone_step(call)
+        if undone and not (undone in reused and (is_withdrawn or latest.name in to_run)):
+            continue
         # A version from a rolled-back try stands for the latest, unless the fork runs that try's steps again.
-        latest, _ = declarations[call]
         if step.name == latest.name or reused.issuperset(read_value(step).get(BLOCK_KEY, ())):
             matches[step.name] = declarations.pop(call)
     return matches

@@ -21,7 +21,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.debits import confirm_start, is_late
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.cleanup import compensations
+from django_belay.engine.durable.cleanup import compensating, originals
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.concurrency.pools import track_pools
 from django_belay.engine.durable.context.async_context import get_async_context
@@ -164,13 +164,12 @@ class Runner:
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
     def _get_wait_outcome(self, attempt: Attempt) -> Awaiting | Snoozed | None:
-        """Return an outcome if the job's children are unfinished or another SDK must resume it.
+        """Return an outcome if the job's children or its original are unfinished, or another SDK must resume it.
 
         Ignore errors, which the job's first step will raise.
         """
         try:
-            _load(attempt)
-            return park_again(attempt)
+            return _load(attempt) or park_again(attempt)
         except Snooze as snooze:  # The step history has a foreign reserved step.
             return Snoozed(until=snooze.until, is_declined=isinstance(snooze, Decline))
         except (BelayError, Interrupt):
@@ -309,13 +308,14 @@ class Runner:
 
 def get_definition(registered: JobDefinition, job: Job) -> JobDefinition:
     """Return what to run for a job whose kind has this definition."""
-    return compensations.get_definition(registered) if is_compensating(job) else registered
+    return compensating.get_definition(registered) if is_compensating(job) else registered
 
 
-def _load(attempt: Attempt) -> None:
-    """Load a resumed job's history. Any error is raised in place of the job's function."""
+def _load(attempt: Attempt) -> Awaiting | None:
+    """Load a resumed job's history, and return a fork's wait. Any error is raised in place of the job's function."""
     try:
         attempt.calls.cleanup.load()
+        return originals.find_wait(attempt)
     except (BelayError, Interrupt) as error:
         attempt.calls.replace_stop(error)
         raise

@@ -55,6 +55,7 @@ class Enqueue(BaseWrite[list[Inserted]]):
         workflow_id: Insert the jobs as the members of this new workflow.
         history: Insert the only job as a fork with these steps.
         is_key_optional: Insert the only job without its unique key if that is in use.
+        replaces: The job that the fork cancels and replaces.
     """
 
     jobs: Sequence[NewJob]
@@ -62,6 +63,7 @@ class Enqueue(BaseWrite[list[Inserted]]):
     history: Sequence[NewStep] | None = None
     is_key_optional: bool = False
     ids: Sequence[int] = ()
+    replaces: int | None = None
 
     def __str__(self) -> str:
         if self.workflow_id is not None:
@@ -79,6 +81,10 @@ class Enqueue(BaseWrite[list[Inserted]]):
         return [Inserted(job_id=pk, state=job.state, duplicate=duplicate) for pk, job in pairs]
 
     def run(self, storage: Any, now: datetime) -> Any:
+        if self.replaces is not None:
+            return [
+                storage.insert_replacement(self.jobs[0], self.ids[0], self.history, self.replaces, now=now)
+            ]
         if self.history is not None:
             return [storage.insert_fork(self.jobs[0], self.ids[0], self.history, now=now)]
         if self.workflow_id is not None:

@@ -58,7 +58,7 @@ def _find_obstacle(attempt: Attempt) -> str | None:
         return "because it keeps its unique key after it has finished"
     attempt.steps.blocks.record_ended(attempt.steps)
     if list_compensations(attempt.steps.history.steps.values()):
-        return "until it withdraws the calls that it has stored with ctx.on_abort()"
+        return "until it withdraws its compensations: the undos of its steps and the calls of ctx.on_abort()"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
         return "while child jobs still spend its budget"
     return None

@@ -201,6 +201,7 @@ class Calls:
             return
         if isinstance(error, Exception | Cancel | Fail | Park | Snooze) and not self._run.is_interrupted:
             self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
+            self.root.unawaited.check("ctx.withdraw_undo")
         handlers.check_retry(self, error)
         if self.is_recorded(error):
             handled = handlers.describe(self, error)
@@ -237,6 +238,7 @@ class Calls:
             self.cleanup.check_complete()
         else:
             path_checks.check_return(self, self._run.job)
+        self.cleanup.wake_forks()
 
     def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
         path_checks.check_transaction(self)  # That of a middleware is still open.
@@ -333,6 +335,11 @@ class Calls:
             if not self.cleanup.is_caller(self.sequence):
                 self.cleanup.deliver()
             self.cleanup.start()
+
+    def check_replaced(self) -> None:
+        """Raise ``Cancel`` instead of a side effect outside a step, if the job's fork is going to have that effect."""
+        if self.steps.is_replaced and not self.sequence.parents:
+            self.cleanup.deliver()
 
     def check_stop(self) -> None:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -43,7 +43,7 @@ from django_belay.engine.durable.calls.sequences import (
 )
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.calls.throttling import Throttle, Throttled
-from django_belay.engine.durable.cleanup import handlers
+from django_belay.engine.durable.cleanup import handlers, undo
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
@@ -86,6 +86,8 @@ class StepDefinition:
     given: set[str]
     rate: str | None = None
     rate_key: str | Callable[..., object] | None = None
+    undo: Callable[..., Any] | None = None
+    undo_unfinished: bool = False
 
     @cached_property
     def codec(self) -> TypeCodec:
@@ -108,7 +110,7 @@ class StepCall:
         definition: StepDefinition,
         arguments: dict[str, str],
         objects: dict[str, Argument],
-        ignored: Collection[object],
+        values: dict[str, Any],
         limit: StepLimit | None,
     ) -> None:
         """Name the call, and check it against the step history.
@@ -116,10 +118,10 @@ class StepCall:
         Args:
             arguments: The fingerprint of each argument, by parameter.
             objects: The arguments that a fingerprint does not describe fully, by parameter.
-            ignored: The values of the parameters in ``ignore_args``.
+            values: All arguments, by parameter.
             limit: The rate limit that applies to the call.
         """
-        self._ignored = ignored
+        self._values = values
         self._attempt = attempt
         self._definition = definition
         self._objects = objects
@@ -222,6 +224,8 @@ class StepCall:
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:
                     self._throttle.wait()
+                if self._definition.undo:
+                    self._declare_undo()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
@@ -291,12 +295,17 @@ class StepCall:
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:
                     await self._throttle.wait_async()
+                if self._definition.undo:
+                    await call(self._declare_undo)
                 return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
             raise
         finally:
             self._nested_errors.clear()
+
+    def _declare_undo(self) -> None:
+        undo.declare(self._attempt, self._definition, self._header, self._values)
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
@@ -329,7 +338,8 @@ class StepCall:
         for parameter, argument in self._objects.items():
             if argument.has_changed():
                 return f"the step has changed {parameter!r}"
-        if has_hidden_state(self._definition.function, self._objects.values(), self._ignored):
+        ignored = [self._values.get(parameter) for parameter in self._definition.ignored]
+        if has_hidden_state(self._definition.function, self._objects.values(), ignored):
             return "the step can reach a file, a model instance or other data that it may have changed"
         return None
 

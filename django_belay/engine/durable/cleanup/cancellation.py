@@ -38,6 +38,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain, takewhile
 from typing import Any, NoReturn
 
@@ -45,6 +46,7 @@ from django_belay._compat.event_loop import list_frames
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.calls.sequences import CallSequence, find_handled, is_handling
@@ -64,12 +66,14 @@ from django_belay.engine.durable.waits.base import Wait
 from django_belay.engine.run import CancelStage, Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
+from django_belay.records import replacement
 from django_belay.records.cleanup import (
     CLEANED_UP,
     ERROR,
     INTERRUPTED,
     NEEDED,
     REACHED,
+    REPLACED,
     STARTED,
     UNDONE,
     Cancellation,
@@ -78,7 +82,7 @@ from django_belay.records.cleanup import (
 from django_belay.records.compensations import DECLARED, BlockResult, read_block_results
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
-from django_belay.records.reserved import CLEANUP, RETRY
+from django_belay.records.reserved import CLEANUP, RETRY, STOPPED
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
 
@@ -152,6 +156,8 @@ class Cleanup:
             self._load_cancelled_job()
             return
         records = self._steps.history.steps
+        if REPLACED in records:
+            raise Cancel(replacement.CANCEL.reason)
         if not records.keys().isdisjoint(CLEANED_UP):
             raise Fail(
                 "The job ran its cleanup, so it cannot continue. "
@@ -163,7 +169,7 @@ class Cleanup:
             raise Fail(
                 f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {RETRY_HINT}"
             )
-        self._steps.defers_cancel = NEEDED in records
+        self._steps.defers_cancel = NEEDED in records or bool(self._steps.history.undos)
         if DECLARED in records:
             self._end_earlier_blocks()
 
@@ -236,6 +242,10 @@ class Cleanup:
         if not self.is_requested:
             return
         self.check_abandoned()
+        if (
+            self._steps.is_replaced and self.is_delivered
+        ):  # Its fork goes on, so there is nothing to clean up.
+            self.deliver()
         # From now on, status checks do not raise: the handler's own calls must be able to run. In a cleanup job,
         # they concern the cleanup job itself. Save is_delivered first, because it depends on defers_cancel.
         self._is_delivered = self.is_delivered
@@ -306,6 +316,14 @@ class Cleanup:
             )
         elif not (self._is_delivered or self.has_started or STARTED in history.steps):
             report("Its cleanup did not reach the call at which it was cancelled.", _CHECK_BY_HAND)
+
+    def wake_forks(self) -> None:
+        """If this is a cleanup job, tell the forks that wait for it that its work is done. This blocks."""
+        job, services = self._run.job, self._services
+        if job.kind.startswith(CLEANUP) and not self._steps.is_read_only:
+            with self._run.engine():
+                signal = partial(services.storage.put_signal, job_scope(job.id), STOPPED, None)
+                self._steps.retry(lambda: signal(now=services.clock.now()))
 
     def note_refusal(self, sequence: CallSequence) -> None:
         """Note a durable call that was refused because the job is suspending.
@@ -386,6 +404,8 @@ class Cleanup:
 
     def start(self) -> None:
         """Record that the cleanup is about to undo the job's work, so that a retry cannot continue. This blocks."""
+        if self._steps.is_replaced:
+            self.deliver()
         if not self.must_start:
             return
         with self._run.engine():
@@ -427,6 +447,8 @@ class Cleanup:
 def _check_cleanup_can_run(cancellation: Cancellation, job: Job, steps: Sequence[Step]) -> None:
     """End a cleanup job whose cancellation is out of date, or whose job's cleanup cannot be replayed."""
     started = next((read_value(step) for step in steps if step.name == STARTED), None)
+    if started is None and any(step.name == REPLACED for step in steps):
+        raise Cancel(replacement.CANCEL.reason)
     if started is None:
         is_wanted = job.state == "cancelled" and Cancellation.latest(job.id, job.errors) == cancellation
     else:  # A cleanup that has started must finish, because a retry cannot continue the job.

@@ -17,9 +17,15 @@ _INSTANCES: Final = "instances()"
 
 
 def encode(
-    services: Services, step: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], *, path: str
+    services: Services,
+    step: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    path: str,
+    omit: Sequence[str] = (),
 ) -> tuple[dict[str, Any], bytes]:
-    """Return the input to store and its JSON bytes, or raise ``InvalidInput``."""
+    """Return the input to store and its JSON bytes, or raise ``InvalidInput``. ``omit`` names parameters to skip."""
     arguments = InputCodec.for_function(step, skip_first=None).bind(args, kwargs, path)
     references = {}
     for name, value in arguments.items():
@@ -32,17 +38,21 @@ def encode(
             references[name] = described if items is value else described[0]
     others = {name: value for name, value in arguments.items() if name not in references}
     max_depth = services.options.max_depth
-    input = _get_codec(step, frozenset(references)).encode((), others, path=path, max_depth=max_depth)
+    input = _get_codec(step, frozenset([*references, *omit])).encode(
+        (), others, path=path, max_depth=max_depth
+    )
     return to_jsonb(
         {**input, _INSTANCES: references} if references else input, path=path, max_depth=max_depth
     )
 
 
-def decode(services: Services, step: Callable[..., Any], input: Mapping[str, Any]) -> dict[str, Any]:
+def decode(
+    services: Services, step: Callable[..., Any], input: Mapping[str, Any], *, omit: Sequence[str] = ()
+) -> dict[str, Any]:
     """Return the keyword arguments for a stored input. This loads its instances."""
     others, load = dict(input), services.hooks.load_instance
     references = others.pop(_INSTANCES, {})
-    arguments = _get_codec(step, frozenset(references)).decode(others)
+    arguments = _get_codec(step, frozenset([*references, *omit])).decode(others)
     for name, value in references.items():
         arguments[name] = list(map(load, value)) if isinstance(value, list) else load(value)
     return arguments

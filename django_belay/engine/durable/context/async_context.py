@@ -13,6 +13,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
+from django_belay.engine.durable.cleanup import undo
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.context.awaited import must_await
@@ -126,6 +127,13 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         attempt = self._attempt
         call = partial(declare, attempt, step, args, kwargs)
         return await attempt.call_durable(call, in_job_thread=attempt.may_be_in_transaction)
+
+    @must_await
+    async def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Make the work of a step final. See ``JobContext.withdraw_undo()``."""
+        attempt = self._attempt
+        call = partial(undo.withdraw, attempt, step, args, kwargs)
+        await attempt.call_durable(call, in_job_thread=attempt.may_be_in_transaction)
 
     async def now(self) -> datetime:
         """Return the time at which the job first reached this call. See ``JobContext.now()``."""

@@ -15,6 +15,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import continuation, events, path_checks, recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
+from django_belay.engine.durable.cleanup import undo
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.pools import joined
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
@@ -121,6 +122,8 @@ class JobContext(DeprecatedMethods):
     def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. The newest call runs first.
 
+        To undo a step, use ``@step(undo=...)`` instead, which no crash can separate from the step.
+
         Args:
             step: A ``@step`` function that is defined at the top level of a module.
             *args: Positional arguments for the function, of the types that jobs accept. A saved model instance,
@@ -135,6 +138,14 @@ class JobContext(DeprecatedMethods):
             InvalidInput: An argument is invalid.
         """
         return declare(joined(self._attempt), step, args, kwargs)
+
+    def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Make the work of a step final, by removing the undo of each earlier call with these arguments.
+
+        Raises:
+            ConfigurationError: The step has no undo, or the job has not called it with these arguments.
+        """
+        undo.withdraw(joined(self._attempt), step, args, kwargs)
 
     def now(self) -> datetime:
         """Return the time, in UTC, at which the job first reached this call. Use it to compute a deadline."""

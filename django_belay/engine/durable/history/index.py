@@ -9,7 +9,7 @@ from functools import cached_property
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.compensations import ENDED
+from django_belay.records.compensations import DECLARED, ENDED
 from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
@@ -28,6 +28,7 @@ from django_belay.records.reserved import (
     SPAWN_INPUT,
     STARTED,
     THROTTLED,
+    UNDO,
     WOKE,
     Place,
     Trait,
@@ -38,7 +39,7 @@ from django_belay.records.step_history import Header, described_steps, read_head
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
-RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS, ENDED, FREE_RETRY, SHARING, THROTTLED)
+RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, DECLARED, EFFECTS, ENDED, FREE_RETRY, SHARING, THROTTLED, UNDO)
 _CALLS = select(Place.STEP, Trait.CALL)
 
 
@@ -50,6 +51,7 @@ class History:
         used: The names that this run has looked up, recorded or skipped.
         linked: The names of the records that belong to ``ctx`` calls inside steps.
         calls: The header of the ``@step`` call at each position.
+        undos: The declarations of undos, by a digest of their steps' names and arguments.
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
         place_markers: The last marker that holds the place of each step that has one.
@@ -63,6 +65,7 @@ class History:
         self.used: set[str] = set()
         self.linked: set[str] = set()
         self.calls: dict[str, Header] = {}
+        self.undos: defaultdict[str, list[str]] = defaultdict(list)
         self.unreached: defaultdict[str, set[str]] = defaultdict(set)
         self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
         # The records in the order in which the job observed them, and the index of each in that list.
@@ -155,6 +158,8 @@ class History:
             self._order[step.name] = len(self._names)
             self._names.append(step.name)
         self.steps[step.name] = step
+        if header and not header.call and step.name.startswith(UNDO):
+            self.undos[read_value(step)["key"]].append(step.name)
         if header and header.holds_place:
             self.place_markers[header.parents[-1]] = step.name
             self._markers.add(step.name)

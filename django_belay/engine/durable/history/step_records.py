@@ -18,6 +18,7 @@ from django_belay.engine.run import CancelStage, Decline, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
+from django_belay.records.cleanup import REPLACED
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.step_history import Header, find_foreign_step, read_header
 from django_belay.storage.base import NewStep, StepWritten, Storage
@@ -31,11 +32,12 @@ class StepRecords:
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
         defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
+        is_replaced: Whether a fork that replaces the job requested its cancellation.
         has_tasks: Whether the run has several tasks, which must observe the records in their stored order.
         write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
-    is_read_only = is_cancel_requested = defers_cancel = has_tasks = False
+    is_read_only = is_cancel_requested = is_replaced = defers_cancel = has_tasks = False
 
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
@@ -183,11 +185,16 @@ class StepRecords:
             raise stop
         if status.cancel_requested:
             if not self.is_cancel_requested:
-                self.retry(lambda: self._run.read_cancel_reason(self._services.storage))
+                self.retry(self._read_cancel_request)
             self.is_cancel_requested = True
             if not self.defers_cancel:
                 self._run.advance_cancel(CancelStage.RAISED)
                 raise Cancel(self._run.cancel_reason)
+
+    def _read_cancel_request(self) -> None:
+        storage = self._services.storage
+        self._run.read_cancel_reason(storage)
+        self.is_replaced = storage.find_step(self._run.job.id, REPLACED) is not None
 
     def _write(self, step: NewStep) -> StepWritten:
         tries = 0

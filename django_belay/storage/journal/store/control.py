@@ -59,7 +59,7 @@ class ControlOperations(Operations, ReleasedActions):
         # Those versions store a list for a cancellation or a retry without a budget, and otherwise one result.
         results: list[Controlled] = []
         if action.is_grouped:
-            results += self._apply(action.name, now, partial(_control, action, job_ids))
+            results += self._apply(action.name, now, partial(apply_action, action, job_ids))
         elif isinstance(action, Cancel):
             for part, pk in enumerate(job_ids, 1):
                 results += self._apply(action.name, now, partial(_cancel_tree, action, pk), part=part)
@@ -78,7 +78,7 @@ class ControlOperations(Operations, ReleasedActions):
         ]
 
 
-def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[Controlled]:
+def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[Controlled]:
     """Apply an action to jobs, then settle their workflows and signal their parents."""
     results: dict[int, Controlled] = {}
     for job_id in job_ids:
@@ -112,7 +112,7 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
 
 
 def _control_one(action: Action, job_id: int, txn: Transaction) -> Controlled:
-    [result] = _control(action, [job_id], txn)
+    [result] = apply_action(action, [job_id], txn)
     if isinstance(action, Retry) and result.code in (None, "wrong_state"):
         return _set_budget(txn, action, result)
     return result
@@ -122,7 +122,7 @@ def _cancel_tree(action: Cancel, job_id: int, txn: Transaction) -> list[Controll
     """Cancel a job and its unfinished descendants, including those below finished jobs."""
     links = list_links(txn, job_id)
     descendants = [pk for pk in txn.indexes.list_descendants(*links) if txn.get_state(pk) in INCOMPLETE]
-    return _control(action, [links[-1] if links else job_id, *descendants], txn)
+    return apply_action(action, [links[-1] if links else job_id, *descendants], txn)
 
 
 def _update(txn: Transaction, row: Row, columns: Columns) -> None:

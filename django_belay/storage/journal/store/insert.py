@@ -11,16 +11,17 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
-from django_belay.records.cleanup import COMPENSATING
+from django_belay.records import replacement
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
-from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
+from django_belay.records.shared_compensations import SHARED, find_shared_id
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES
+from .control import apply_action
 from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
 from .lines import merge_call
@@ -118,17 +119,45 @@ class InsertOperations(ReadOperations):
         self, txn: Transaction, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime
     ) -> Inserted:
         """Insert a job with a reserved ID and a step history."""
-        inserted = Inserter(txn).add(job, job_id)
-        if job_id in txn.rows:
-            txn.force_extended = True
-            txn.rows[job_id]["started_at"] = txn.now_ms
-            add_steps(txn, job_id, steps)
-            for step in steps:
-                if original_id := find_shared_id(step.name):
-                    if COMPENSATING in txn.memory.get_step_keys(txn.get(original_id)["id"]):
-                        raise undone_error(original_id)
-                    add_steps(txn, original_id, [replace(step, name=f"{SHARED}{job_id}")])
+        return _insert_fork(txn, job, job_id, steps)
+
+    @write(repeatable=True)
+    @atomic("insert")
+    def insert_replacement(
+        self,
+        txn: Transaction,
+        job: NewJob,
+        job_id: int,
+        steps: Sequence[NewStep],
+        original_id: int,
+        *,
+        now: datetime,
+    ) -> Inserted:
+        """Like ``insert_fork()``, but also cancel the original and mark it as replaced."""
+        return _insert_fork(txn, job, job_id, steps, replaces=original_id)
+
+
+def _insert_fork(
+    txn: Transaction, job: NewJob, job_id: int, steps: Sequence[NewStep], *, replaces: int | None = None
+) -> Inserted:
+    inserted = Inserter(txn).add(job, job_id)
+    if job_id not in txn.rows:  # The request was resent.
         return inserted
+    txn.force_extended = True
+    txn.rows[job_id]["started_at"] = txn.now_ms
+    add_steps(txn, job_id, steps)
+    shared = [step for step in steps if find_shared_id(step.name)]
+    original_id = find_shared_id(shared[0].name) if shared else replaces
+    if original_id is None:
+        return inserted
+    state, names = txn.get(original_id)["state"], txn.memory.get_step_keys(original_id)
+    replacement.check_original(original_id, state, names, shares=bool(shared), replaces=bool(replaces))
+    marks = [replace(step, name=f"{SHARED}{job_id}") for step in shared]
+    if replaces:
+        apply_action(replacement.CANCEL, [original_id], txn)
+        marks += [NewStep(name=name, value=value) for name, value in replacement.get_marks(job_id).items()]
+    add_steps(txn, original_id, [mark for mark in marks if mark.name not in names])
+    return inserted
 
 
 class Inserter:

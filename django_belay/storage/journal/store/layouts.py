@@ -22,7 +22,7 @@ ENCODED_FIELDS: Final = {
     "CancelWorkflow": "workflow_id action keep",
     "ClearSignal": "target name",
     "Control": "target action",
-    "Enqueue": "jobs workflow_id history is_key_optional ids",
+    "Enqueue": "jobs workflow_id history is_key_optional ids + replaces",
     "PutSignal": "target name payload",
     "RecordStep": "job_id step ancestor_ids",
     "RetryWorkflow": "workflow_id cancelled",

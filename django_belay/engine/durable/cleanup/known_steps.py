@@ -1,0 +1,55 @@
+"""Find the steps that stored compensations name. Nothing is imported for that."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from inspect import isfunction
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from django_belay.engine.run import current_run
+from django_belay.exceptions import ConfigurationError
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.step_call import StepDefinition
+
+# Each @step function that a worker defines without running a job.
+_definitions: WeakKeyDictionary[Callable[..., Any], StepDefinition] = WeakKeyDictionary()
+
+
+def is_startup() -> bool:
+    return current_run.get() is None
+
+
+def register(function: Callable[..., Any], definition: StepDefinition) -> None:
+    if is_startup():
+        _definitions[function] = definition
+
+
+def find_definition(function: object) -> StepDefinition | None:
+    return _definitions.get(function) if isfunction(function) else None
+
+
+def find_step(module: str, name: str) -> Callable[..., Any] | None:
+    """Return the step that a loaded module defines or, if the step has moved, imports."""
+    members = set(map(id, list(getattr(sys.modules.get(module), "__dict__", {}).values())))
+    steps = [step for step, known in list(_definitions.items()) if known.name == name and id(step) in members]
+    return max(steps, key=lambda step: step.__module__ == module, default=None)
+
+
+def find_undone(undo: Callable[..., Any], name: str) -> StepDefinition | None:
+    """Return the step with this name and this undo."""
+    return next((one for one in list(_definitions.values()) if one.undo is undo and one.name == name), None)
+
+
+def require_name(step: Callable[..., Any], caller: str) -> str:
+    """Return the name under which another worker finds a step, or raise ``ConfigurationError``."""
+    definition = find_definition(step)
+    if definition is None or find_step(step.__module__, definition.name) is not step:
+        raise ConfigurationError(
+            f"{caller} cannot store a call of {getattr(step, '__qualname__', type(step).__name__)}. Pass a "
+            "@step function. Another worker must be able to find it, so define it at the top level of a module that "
+            "is imported at startup."
+        )
+    return definition.name

@@ -1,0 +1,117 @@
+"""Hold a fork back until its original has stopped and has undone its work. See ``records.replacement``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from functools import partial
+
+from django_belay.contract.job import Job
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import Awaiting
+from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.cleanup.scheduling import enqueue_cleanups
+from django_belay.exceptions import Cancel, Fail, JobNotFound
+from django_belay.records.lines import get_serial_key
+from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
+from django_belay.records.reserved import CHILD, STOPPED
+
+#: How often a fork looks again at a job that may end without a signal, and at one that needs a person.
+_POLL = timedelta(seconds=5)
+_FAILED_POLL = timedelta(seconds=60)
+
+
+def find_wait(attempt: Attempt) -> Awaiting | None:
+    """Return the wait of a fork that cannot start yet, or raise the reason why it never can. This blocks."""
+    steps = attempt.steps
+    originals = list_originals(steps.history.steps.values())
+    if not originals or attempt.calls.cleanup.is_cleanup_job:
+        return None
+    obstacle = steps.retry(partial(_find_obstacle, attempt, originals))
+    if obstacle is None:
+        steps.record(WAITED, None)
+        return None
+    has_failed = obstacle.state == "failed"
+    key = get_serial_key(attempt.job.meta)
+    if key and key == get_serial_key(obstacle.meta) and (has_failed or obstacle.state == "held"):
+        raise Fail(
+            f"The fork cannot wait for the cleanup job {obstacle.id}, which needs its serial key. "
+            "Let that job finish, and then fork this one."
+        )
+    if has_failed:
+        steps.record(f"{BLOCKED}{obstacle.id}", None)
+    scope = job_scope(obstacle.id)
+    deadline = attempt.services.clock.now() + (_FAILED_POLL if has_failed else _POLL)
+    return Awaiting(scope=scope, name=STOPPED, read_scopes=(scope,), deadline=deadline)
+
+
+def _find_obstacle(attempt: Attempt, originals: Sequence[Original]) -> Job | None:
+    """Return a job that the fork must wait for."""
+    records = attempt.steps.history.steps
+    for job_id in [int(name.removeprefix(BLOCKED)) for name in records if name.startswith(BLOCKED)]:
+        if _find_job(attempt, job_id) is None:
+            raise Fail(
+                f"The cleanup job {job_id} failed and has been deleted. "
+                "Check what is left to undo, and then fork this job."
+            )
+    obstacles = (job for original in originals for job in _iter_obstacles(attempt, original))
+    return next(obstacles, None)
+
+
+def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
+    job = _find_job(attempt, original.job_id)
+    if job is None:
+        return
+    if not original.is_replaced:
+        yield from _iter_cleanups(attempt, job)
+        return
+    if job.state == "succeeded":
+        raise Cancel(f"job {job.id} succeeded before this fork could replace it")
+    for member in _stop_tree(attempt, job):
+        if not is_terminal(member.state):
+            yield member
+        yield from _iter_cleanups(attempt, member)
+    if original.may_have_undone(attempt.services.storage.get_steps(job.id), attempt.steps.history.steps):
+        raise Fail(
+            f"Job {job.id} reached a cleanup or a call of ctx.on_abort() while it was being replaced, so it may "
+            "have undone work that this fork has kept. Fork this job from the first step that was undone."
+        )
+
+
+def _stop_tree(attempt: Attempt, job: Job) -> list[Job]:
+    """Cancel the descendants that the fork has not kept, because it starts its own. Return them after ``job``."""
+    storage, records = attempt.services.storage, attempt.steps.history.steps
+    tree = [job]
+    for parent in tree:
+        if parent.state == "succeeded" or parent.started_at is None:
+            continue
+        children = storage.children(parent.id)
+        unfinished = [child.id for child in children if not is_terminal(child.state)]
+        if unfinished:
+            attempt.write(storage.control, CANCEL, unfinished)
+            children = storage.children(parent.id)
+        tree += [child for child in children if f"{CHILD}{child.id}" not in records]
+    return tree
+
+
+def _iter_cleanups(attempt: Attempt, job: Job) -> Iterator[Job]:
+    """Yield a job's cleanup jobs that have neither finished their work nor been given up."""
+    if job.state not in ("failed", "cancelled") or job.started_at is None:
+        return
+    services, storage = attempt.services, attempt.services.storage
+    steps, attempts = storage.get_steps(job.id), services.options.max_attempts
+    for job_id in enqueue_cleanups(storage, job, steps, min_attempts=attempts, now=services.clock.now()):
+        cleanup = _find_job(attempt, job_id)
+        if cleanup is None or cleanup.state in ("succeeded", "cancelled"):
+            continue
+        is_dismissed = cleanup.state == "failed" and cleanup.errors[-1].get("dismissed")
+        if not (is_dismissed or storage.find_signal([job_scope(job_id)], STOPPED)):
+            yield cleanup
+
+
+def _find_job(attempt: Attempt, job_id: int) -> Job | None:
+    try:
+        return attempt.services.storage.get_job(job_id)
+    except JobNotFound:
+        return None

@@ -1,0 +1,78 @@
+"""The records that make a fork wait for its original, and that let it replace the original.
+
+A replacement is one transaction: it cancels the original, records ``REPLACED`` in its history and inserts the fork.
+The two jobs then share compensations as usual, so the original's cleanup undoes only the work that the fork runs again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel
+from django_belay.contract.job import Step
+from django_belay.exceptions import InvalidInput
+from django_belay.records.cleanup import COMPENSATING, REPLACED, STARTED
+from django_belay.records.compensations import COMPENSATION, DECLARED, find_undone_step, is_work
+from django_belay.records.reserved import SHARING
+from django_belay.records.shared_compensations import undone_error
+from django_belay.records.step_history import read_value
+
+#: The prefix of an ``Original`` in a fork's history. The name ends with that job's ID.
+FOLLOWS: Final = SHARING + "follows:"
+#: The prefix of the ID of a failed cleanup job that the fork has waited for.
+BLOCKED: Final = SHARING + "blocked:"
+#: The step that shows that the fork has stopped waiting.
+WAITED: Final = SHARING + "waited"
+#: The action that ends a replaced job.
+CANCEL: Final = Cancel(reason="replaced by a fork")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Original:
+    """A job that must have stopped and been cleaned up before a fork starts.
+
+    Attributes:
+        length: The number of records that it had when it was forked.
+    """
+
+    job_id: int
+    is_replaced: bool
+    length: int
+
+    def may_have_undone(self, steps: Sequence[Step], kept: Collection[str]) -> bool:
+        """Return whether the job added a cleanup after it was forked, which may concern the ``kept`` work."""
+        earlier, later = steps[: self.length], steps[self.length :]
+        work = [step.name for step in earlier if is_work(step.name)]
+        if any(step.name == STARTED for step in later):
+            return any(name in kept for name in work)
+        first = next(
+            (one.name for one in later if is_work(one.name) or one.name.startswith(COMPENSATION)), ""
+        )
+        is_on_abort = first.startswith(COMPENSATION) and find_undone_step(first) is None
+        return is_on_abort and any(name in kept for name in work[-1:])
+
+
+def list_originals(steps: Collection[Step]) -> list[Original]:
+    """Return the jobs that a fork has yet to wait for."""
+    follows = [step for step in steps if step.name.startswith(FOLLOWS)]
+    if follows and any(step.name == WAITED for step in steps):
+        return []
+    return [Original(**read_value(step)) for step in follows]
+
+
+def check_original(job_id: int, state: str, names: Container[str], *, shares: bool, replaces: bool) -> None:
+    """Raise ``InvalidInput`` if a job, which has the steps in ``names``, can no longer get this fork."""
+    if REPLACED in names:
+        raise InvalidInput(f"Job {job_id} has been replaced by a fork. Retry or fork that job instead.")
+    if shares and COMPENSATING in names:
+        raise undone_error(job_id)
+    if replaces and state == "succeeded":
+        raise InvalidInput(f"Cannot replace job {job_id} because it has succeeded, so its work is final.")
+
+
+def get_marks(fork_id: int) -> dict[str, bytes]:
+    """Return the steps to record for a replaced job. ``DECLARED`` makes a sweeper notice when it has stopped."""
+    return {REPLACED: envelope.encode(fork_id), DECLARED: envelope.encode(None)}

@@ -1,0 +1,210 @@
+"""A fork that replaces its original starts once that job has stopped and has undone the rest of its work."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from django_belay import Budget, Cost, client, signals, step
+from django_belay._api.enqueue import insert_rows
+from django_belay._api.fork import prepare_fork
+from django_belay.db import storage_for_client
+from django_belay.exceptions import Fail, InvalidInput
+from django_belay.testing import drain
+from tests.integration.api import programs
+from tests.integration.api.programs import (
+    ado,
+    cleanup_jobs,
+    deploy,
+    do,
+    done,
+    failures,
+    finish,
+    last_error,
+    later,
+    reported,
+    start,
+)
+
+clock = programs.clock
+pytestmark = pytest.mark.needs_owner
+
+
+@step
+def release(item):
+    if failures["outage"]:
+        raise Fail("down")
+    done.append(f"release {item}")
+
+
+@step(undo=release, cost=Cost(usd=1))
+def book(item):
+    done.append(item)
+
+
+def trip(ctx):
+    try:
+        book("a")
+        book("b")
+        ctx.wait_signal("go")
+    finally:
+        do("finally")
+
+
+def replace_once(job_id, forks, point=None):
+    if not forks:
+        forks.append(client.fork(job_id, point, replace=True))
+
+
+@pytest.mark.parametrize("options", [{}, {"serial": "account"}])
+def test_rest_is_undone_before_the_fork_starts(options):
+    original = start(trip, **options)
+    fork = original.fork("book#2", replace=True)
+    assert (finish(fork), original.refresh().state, reported()) == ("succeeded", "cancelled", "")
+    assert done == ["a", "b", "release b", "b", "finally"]
+
+
+def test_fork_takes_over_the_undos_of_what_it_keeps():
+    fork = start(trip).fork(replace=True)
+    drain()
+    assert (done, cleanup_jobs()) == (["a", "b"], [])
+    fork.cancel()
+    drain()
+    assert sorted(done[2:]) == ["finally", "release a", "release b"]
+
+
+def test_fork_takes_over_from_a_job_whose_budget_stopped_its_cleanup():
+    original = deploy(lambda ctx: [book("a"), ctx.fail("no")]).using(budget=Budget(usd="0.5")).enqueue()
+    drain()
+    assert finish(original.fork(replace=True, budget=Budget(usd=5))) == "failed"
+    assert done == ["a", "release a"]
+
+
+def test_replaced_job_cannot_go_on(clock):
+    original = start(trip)
+    row, history = prepare_fork(original.id, "book#1", None, force=False, replace=True)
+    original.fork(replace=True)
+    assert not original.retry(force=True).done
+    with pytest.raises(InvalidInput, match="has been replaced"):
+        original.fork()
+    with pytest.raises(InvalidInput, match="has been replaced"):
+        insert_rows([row], clock.now(), history=history, replaces=original.id)
+    assert len(list(client.list_jobs())) == 2
+
+
+def test_succeeded_job_is_not_replaced():
+    with pytest.raises(InvalidInput, match="has succeeded"):
+        start(lambda: book("a")).fork("book", replace=True)
+
+
+def test_job_that_has_not_started_is_replaced_and_reported():
+    def note(job, state, **kwargs):
+        done.append(state)
+
+    signals.job_finished.connect(note)
+    try:
+        finish(deploy(lambda: book("a")).enqueue().fork(replace=True))
+    finally:
+        signals.job_finished.disconnect(note)
+    assert done == ["cancelled", "a", "succeeded"]
+
+
+def test_rollback_leaves_the_original_alone():
+    original = start(trip)
+    with suppress(KeyError), transaction.atomic():
+        original.fork("book#1", replace=True)
+        raise KeyError
+    assert (finish(original), done) == ("succeeded", ["a", "b", "finally"])
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_running_job_stops_without_its_finally_block(is_last):
+    forks = []
+
+    def main(ctx):
+        try:
+            book("a")
+            ctx.step("work", lambda: replace_once(ctx.id, forks))
+            is_last or book("b")
+        finally:
+            later.enqueue("unlock")
+            do("finally")
+
+    assert (start(main).refresh().state, finish(forks[0])) == ("cancelled", "succeeded")
+    assert done == ["a", *([] if is_last else ["b"]), "finally", "unlock"]
+
+
+def test_running_async_job_stops_without_its_finally_blocks():
+    forks = []
+
+    async def part(ctx, item):
+        try:
+            await ctx.wait_signal("go")
+        finally:
+            await ado(item)
+
+    async def main(ctx):
+        work = ctx.step("work", sync_to_async(lambda: replace_once(ctx.id, forks)))
+        await asyncio.gather(work, part(ctx, "a"), part(ctx, "b"))
+
+    assert (start(main).refresh().state, done) == ("cancelled", [])
+    assert (finish(forks[0]), sorted(done)) == ("succeeded", ["a", "b"])
+
+
+def test_fork_gives_way_to_an_original_that_succeeds():
+    forks = []
+    original = start(lambda ctx: [book("a"), book("b"), replace_once(ctx.id, forks, "book#2")])
+    assert (original.refresh().state, finish(forks[0]), done) == ("succeeded", "cancelled", ["a", "b"])
+
+
+def test_fork_does_not_build_on_work_whose_on_abort_came_too_late():
+    forks = []
+    start(lambda ctx: [do("a"), replace_once(ctx.id, forks), ctx.on_abort(release, "a"), do("ship")][0])
+    assert (finish(forks[0]), done) == ("failed", ["a", "release a"])
+    assert finish(forks[0].fork("do#1")) == "succeeded"
+
+
+def test_children_that_the_fork_starts_again_are_undone_first():
+    child = deploy(lambda ctx: [book("seat"), ctx.wait_signal("go")], kind="programs.child")
+    start(lambda ctx: [do("a"), ctx.call(child)]).fork("do#1", replace=True)
+    drain()
+    assert done == ["a", "seat", "release seat", "a", "seat"]
+
+
+def replace_during_outage(**options):
+    failures["outage"] = 1
+    fork = start(trip, **options).fork("book#2", replace=True)
+    drain()
+    failures.clear()
+    return fork
+
+
+def test_forks_wait_for_a_failed_cleanup(clock):
+    fork = replace_during_outage().fork(replace=True)
+    clock.advance(3600)
+    assert (finish(fork), done) == ("awaiting", ["a", "b"])
+    cleanup_jobs()[0].retry()
+    assert (finish(fork), done[2:]) == ("succeeded", ["release b", "b", "finally"])
+
+
+def test_fork_starts_once_the_failed_cleanup_is_dismissed(clock):
+    fork = replace_during_outage()
+    client.dismiss(cleanup_jobs()[0].id)
+    clock.advance(60)
+    assert (finish(fork), done[2:]) == ("succeeded", ["b", "finally"])
+
+
+def test_fork_fails_once_the_failed_cleanup_is_pruned(clock):
+    fork = replace_during_outage()
+    clock.advance(60)
+    drain()
+    storage_for_client().storage.prune_jobs({"failed": timedelta(0)}, now=clock.now())
+    clock.advance(60)
+    assert (finish(fork), "has been deleted" in last_error(fork)) == ("failed", True)
+
+
+def test_serial_fork_does_not_block_the_cleanup_that_it_needs():
+    assert "needs its serial key" in last_error(replace_during_outage(serial="account"))

@@ -1,0 +1,276 @@
+"""A step with ``undo=`` is undone if its job is aborted, wherever the job stopped."""
+
+import asyncio
+import itertools
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+from django_belay import Budget, Cost, client, step
+from django_belay.db import storage_for_client
+from django_belay.exceptions import ConfigurationError, InvalidInput, LeaseLost
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import (
+    cleanup_jobs,
+    deploy,
+    do,
+    done,
+    fail_once,
+    finish,
+    last_error,
+    reported,
+    start,
+)
+
+clock = programs.clock
+pytestmark = pytest.mark.needs_owner
+
+
+@dataclass
+class Receipt:
+    amount: Decimal
+
+
+@step
+def refund(result, group: Group, currency: str, note="unchanged"):
+    done.append((result, group, currency, note))
+
+
+@step(undo=refund)
+def charge(gateway, group: Group, currency: str = "EUR") -> Receipt:
+    return Receipt(Decimal("1.10"))
+
+
+@step
+def release(item, result):
+    done.append(f"release {item}" + ("" if result else "?"))
+
+
+def perform(item, then=None):
+    done.append(item)
+    if then:
+        then()
+    return item
+
+
+book = step(name="book", undo=release, cost=Cost(usd=1))(perform)
+reserve = step(name="reserve", undo=release, undo_unfinished=True)(perform)
+insert = step(name="insert", undo=release, atomic=True)(perform)
+
+
+@step(undo=release)
+async def abook(item):
+    await asyncio.sleep(0)
+    return perform(item)
+
+
+def write():
+    Group.objects.create(name=str(len(done)))
+
+
+def die():
+    raise LeaseLost
+
+
+def fail(function):
+    """Run a job that fails after calling a function, and then its cleanup."""
+    handle = start(lambda ctx: [function(ctx), ctx.fail("no")], max_attempts=1)
+    assert finish(handle) == "failed"
+    return handle
+
+
+def test_undo_gets_the_arguments_that_it_names_and_the_typed_result():
+    group = Group.objects.create(name="buyer")
+    fail(lambda ctx: charge(object(), group))
+    assert (done, reported()) == ([(Receipt(Decimal("1.10")), group, "EUR", "unchanged")], "")
+
+
+def test_undos_and_other_compensations_run_newest_first():
+    fail(lambda ctx: [book("a"), ctx.on_abort(do, "mark"), insert("b")])
+    assert done == ["a", "b", "release b", "mark", "release a"]
+
+
+def test_job_that_succeeds_after_a_retry_undoes_nothing():
+    assert finish(start(lambda: [book("a"), reserve("b", fail_once)]), interrupt=True) == "succeeded"
+    assert (done, cleanup_jobs(), reported()) == (["a", "b", "b"], [], "")
+
+
+def test_step_that_exceeds_the_budget_is_undone_once_there_is_more():
+    finish(deploy(lambda: book("a")).using(budget=Budget(usd="0.5")).enqueue())
+    [cleanup] = cleanup_jobs()
+    cleanup.retry(budget=Budget(usd=1))
+    drain()
+    assert (done, reported()) == (["a", "release a"], "")
+
+
+def test_budget_that_stops_a_job_before_on_abort_is_reported():
+    def main(ctx):
+        for item in "ab":
+            ctx.on_abort(do, ctx.step(item, str, cost=Cost(usd=1)))
+
+    finish(deploy(main).using(budget=Budget(usd="1.5")).enqueue())
+    assert "Its budget stopped it after step 'b'" in reported()
+
+
+@pytest.mark.parametrize("ending", [die, fail_once])
+@pytest.mark.parametrize(
+    ("function", "undone", "is_reported"),
+    [(book, [], True), (reserve, ["release a?"], False), (insert, [], False)],
+)
+def test_step_without_a_result(function, undone, is_reported, ending, clock):
+    handle = start(lambda: function("a", ending), max_attempts=1)
+    clock.advance(3600)
+    assert (finish(handle), done, "did not run" in reported()) == ("failed", ["a", *undone], is_reported)
+
+
+def test_each_step_of_a_block_that_rolls_back_has_its_own_outcome():
+    def main(ctx):
+        with transaction.atomic():
+            book("remote")
+            book("row", write)
+            reserve("both", write)
+            raise ConnectionError
+
+    fail(main)
+    assert done[3:] == ["release both?", "release remote"]
+    assert "'book#2' failed, was interrupted or was rolled back" in reported()
+
+
+def test_attempts_with_other_arguments_are_undone_once_and_reported():
+    items = itertools.count(1)
+    finish(start(lambda ctx: [book(next(items), fail_once), ctx.fail("no")]))
+    assert done == [1, 2, "release 2"]
+    assert "had different arguments" in reported()
+
+
+def test_argument_that_cannot_be_stored_keeps_the_step_from_running():
+    assert "release.item" in last_error(fail(lambda ctx: book(object())))
+    assert (done, reported()) == ([], "")
+
+
+def test_arguments_are_encrypted_with_the_job():
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        handle = start(lambda: reserve("secret", lambda: 1 / 0), encrypted=True)
+        finish(handle)
+    assert (done[3:], reported()) == (["release secret?"], "")
+    assert not any(b"secret" in one.value for one in storage_for_client().storage.get_steps(handle.id))
+
+
+def test_withdrawal_concerns_the_earlier_calls_with_its_arguments():
+    def main(ctx):
+        step(lambda: book("a"))()
+        book("b")
+        ctx.withdraw_undo(book, item="a")
+        book("a")
+        ctx.sleep("pause", 5)
+        ctx.fail("no")
+
+    finish(deploy(main).enqueue(), interrupt=True)
+    assert done[3:] == ["release a", "release b"]
+
+
+def test_withdrawal_of_an_unknown_call_is_an_error():
+    assert "no earlier call" in last_error(fail(lambda ctx: [book("a"), ctx.withdraw_undo(book, "b")]))
+
+
+def test_step_that_was_recorded_without_an_undo_has_none():
+    former = step(name="book")(perform)
+    handle = start(lambda ctx: [former("a"), former("b"), ctx.wait_signal("go")])
+    deploy(
+        lambda ctx: [
+            book("a"),
+            book("b"),
+            ctx.wait_signal("go"),
+            ctx.withdraw_undo(book, "a"),
+            ctx.fail("no"),
+        ]
+    )
+    assert (finish(handle), last_error(handle), done) == ("failed", "no", ["a", "b"])
+
+
+def test_cancellation_does_not_come_between_a_step_and_a_withdrawal():
+    def main(ctx):
+        book("a")
+        ctx.wait_signal("go")
+        ctx.step("confirm", lambda: client.cancel(ctx.id) and None)
+        ctx.withdraw_undo(book, "a")
+        do("ship")
+
+    assert (finish(start(main)), done) == ("cancelled", ["a"])
+
+
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_withdrawal_in_a_block_that_rolls_back(is_mixed):
+    def main(ctx):
+        book("a")
+        with transaction.atomic():
+            step(write)()
+            if is_mixed:
+                do("remote")
+            ctx.withdraw_undo(book, "a")
+            raise ConnectionError
+
+    fail(main)
+    assert (done[-1], "was withdrawn" in reported()) == ("remote" if is_mixed else "release a", is_mixed)
+
+
+def test_concurrent_steps_are_undone_and_withdrawn():
+    async def main(ctx):
+        await asyncio.gather(*map(abook, "abc"))
+        await ctx.withdraw_undo(abook, "b")
+        ctx.fail("no")
+
+    finish(deploy(main).enqueue(), interrupt=True)
+    assert sorted(done) == ["a", "b", "c", "release a", "release c"]
+
+
+def test_fork_starts_at_the_first_undone_step():
+    def main(ctx):
+        do("mail")
+        book("final")
+        ctx.withdraw_undo(book, "final")
+        step(lambda: [do("inner"), book("a")])()
+        book("b")
+        fail_once()
+
+    original = start(main, max_attempts=1)
+    done.clear()
+    with pytest.raises(InvalidInput, match="undone"):
+        original.fork("book#4")
+    assert (finish(original.fork()), done) == ("succeeded", ["a", "b"])
+
+
+def test_fork_keeps_a_caught_failure_that_was_not_undone():
+    def main(ctx):
+        with suppress(ConnectionError):
+            book("first choice", fail_once)
+        book("b")
+        fail_once("end")
+
+    assert finish(start(main, max_attempts=1).fork()) == "succeeded"
+    assert done == ["first choice", "b", "release b", "b"]
+
+
+def test_fork_of_a_failed_job_waits_for_the_undo_of_what_it_repeats():
+    original = deploy(lambda: [book("a"), reserve("b", fail_once)], max_attempts=1).enqueue()
+    drain(limit=1)
+    assert (finish(original.fork()), done) == ("succeeded", ["a", "b", "release b?", "b"])
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"undo": perform}, "must be a @step function"),
+        ({"undo": refund}, "'group' of refund.. would get no value.*item, then"),
+        ({"undo": step(lambda *items: None)}, "cannot be passed by name"),
+        ({"undo_unfinished": True}, "needs undo"),
+    ],
+)
+def test_undo_that_cannot_be_called_is_rejected(options, message):
+    with pytest.raises(ConfigurationError, match=message):
+        step(**options)(perform)
