@@ -92,6 +92,7 @@ nav:
       - reference/settings.md
       - reference/commands.md
       - reference/input.md
+      - reference/compensations.md
       - reference/errors.md
       - reference/signals.md
       - reference/checks.md

@@ -429,7 +429,7 @@ def test_cancellation(guide):
     assert guide.notes() == ["book flight", "book hotel", "cancel HOTEL", "cancel FLIGHT"]
 
     assert not guide("handle.retry().done")
-    guide.execute("fork = handle.fork('book#1')")
+    guide.execute("fork = handle.fork()")
     guide.wait_for_state("awaiting", "fork")
     assert guide.notes()[4:] == ["book flight", "book hotel"]
     guide.execute("job_id = fork.id")
