@@ -195,6 +195,7 @@ def test_replay_rules(guide):
             def refund(order_id):
                 note(f"refund {order_id}")
         """,
+        "shop/payments.py": "from shop.jobs import note\ndef charge(order_id): note(f'charge {order_id}')",
     }
     guide.open("../explanation/replay-rules.md", files=files, settings="MEDIA_ROOT = BASE_DIR / 'media'")
 
