@@ -258,7 +258,7 @@ def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[C
 
 
 def erase_payload(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-    """Erase a finished job's input, meta, result, step values, events, error messages and signals.
+    """Erase a finished job's input, meta, result, step values, events, error messages, signals and log.
 
     Use this for data deletion requests. The job's structure, counters and timestamps are kept. Backups
     and server logs are not affected.

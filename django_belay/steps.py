@@ -198,6 +198,7 @@ def _decorate(
         call = StepCall(
             attempt,
             definition,
+            (function, args, kwargs, ignored),
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
             {
                 key: examine(value, django_values, is_self=key == "self")

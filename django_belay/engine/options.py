@@ -181,6 +181,7 @@ class BaseSettings:
     max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
     strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
     strict_replay: bool = setting(False, Section.flag, key="STRICT_REPLAY")
+    job_logs: bool = setting(False, Section.flag, key="JOB_LOGS")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
     step_defaults: Mapping[str, Any] = setting({}, _read_step_defaults, key="STEP_DEFAULTS")

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from contextvars import ContextVar
 from datetime import datetime
 from enum import IntEnum
-from typing import Any
+from typing import Any, Protocol
 
 from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
@@ -26,6 +26,7 @@ from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
+from django_belay.records.job_log import Message
 from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Storage
@@ -81,6 +82,20 @@ class Resource:
         """Take the resource away from code that did not stop."""
 
 
+class RunLog(Protocol):
+    """Receives the messages that a run logs, for ``JOB_LOGS``."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether ``close()`` has nothing to wait for."""
+
+    def add(self, message: Message) -> None:
+        """Keep a message without calling the storage. Any thread may call this."""
+
+    def close(self) -> None:
+        """Store the remaining messages, before the ack. This may block, but does not raise."""
+
+
 current_run: ContextVar[Run | None] = ContextVar("belay_run", default=None)
 
 
@@ -107,6 +122,7 @@ class Run:
         running_steps: The names of the steps whose functions are running, in the order in which they began.
         in_place_s: The total time for which the run has waited in place.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
+        log: The run's log, if one is kept.
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
@@ -138,6 +154,7 @@ class Run:
         "job",
         "keeps_process",
         "lease",
+        "log",
         "on_cancel_stage",
         "on_paused",
         "on_stuck",
@@ -176,6 +193,7 @@ class Run:
         self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0
+        self.log: RunLog | None = None
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False

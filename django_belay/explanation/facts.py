@@ -30,6 +30,7 @@ from django_belay.records.reserved import (
     DIVERGED,
     ENQUEUED_JOBS,
     FAILED,
+    LOG_SIGNAL,
     REQUEST,
     SHARING,
     STATE_SIGNAL,
@@ -50,7 +51,7 @@ MAX_NAME_LOOKUPS: Final = 200
 MAX_LISTED: Final = 20
 
 #: The signals that a run writes to its own job's scope.
-_OWN_SIGNALS: Final = (STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
+_OWN_SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,6 +25,7 @@ from django_belay.explanation.suggestions import Suggestion, list_sendable_signa
 from django_belay.explanation.times import get_now
 from django_belay.failures import stored_jobs
 from django_belay.handles import StepRecord
+from django_belay.management.log_report import format_log
 from django_belay.management.output import dump, format_table, job_as_json, printable, summarize_task
 from django_belay.models import Job
 from django_belay.records.erasure import ERASED
@@ -62,6 +63,7 @@ def format_report(row: JobRow, steps: Sequence[StepRecord], events: Sequence[Eve
         "Errors": _format_errors(facts),
         "Steps": _format_steps(steps),
         "Events": _format_events(row, events),
+        "Log": format_log(row),
     }
     for title, section in sections.items():
         if lines := [f"  {printable(line)}".rstrip() for line in section]:

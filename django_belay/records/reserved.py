@@ -142,6 +142,7 @@ STOPPED = _signal("$stopped", "Wakes the forks that wait for a replaced job or a
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
 ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)
+LOG_SIGNAL = _signal("$log", "The tail of the job's log.", _HIDDEN, kept=Lifetime.JOB)
 MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
 
 # The scopes in which the signals table holds other data.

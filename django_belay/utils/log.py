@@ -41,6 +41,11 @@ def get_logger(name: str) -> SafeLogger:
     return SafeLogger(logger)
 
 
+def is_own_logger(logger: logging.Logger) -> bool:
+    """Return whether this package writes its own messages to a logger."""
+    return _sanitize in logger.filters
+
+
 def _sanitize(record: logging.LogRecord) -> bool:
     """Keep kinds, names and error messages from untrusted rows from forging log lines or showing secrets."""
     if isinstance(record.args, tuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import subprocess
@@ -108,3 +109,10 @@ def indexes(ctx, items: list[Page]) -> list[int]:
     """Write down the chunk's size and double each number."""
     note("chunks", str(len(items)))
     return [item.number * 2 for item in items]
+
+
+@job(queue="work", isolation="process", backoff=[0.1])
+def logs_and_dies(ctx) -> None:
+    logging.getLogger(__name__).warning("last words")
+    if ctx.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)

@@ -13,6 +13,7 @@ from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import NewStep
 from django_belay.testing import simulated_time
+from tests.admin.test_job_log import store_log
 from tests.admin.themes import use_theme
 from tests.app import jobs, timeline_jobs
 from tests.browser.conftest import AdminTab, drain_in_thread, each_display
@@ -143,3 +144,25 @@ def test_detail_pages_are_accessible(open_tab: Any, display: dict[str, Any]) -> 
             page = tab.open(f"/admin/belay/job/{path}")
             tab.assert_accessible()
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+@each_display
+def test_log_follows_a_running_job(open_tab: Any, display: dict[str, Any]) -> None:
+    job = jobs.echo.enqueue("done")
+    (claimed,) = claim()
+    texts = [f"Fetched page {number}" for number in range(60)]
+    store_log(claimed, *texts)
+    tab = open_tab(**display)
+    page = tab.open(f"/admin/belay/job/{job.id}/change/")
+    section = page.get_by_role("region", name="Log", exact=True)
+    assert section.get_by_role("heading", name="Attempt 1, step fetch#1").count() == 1
+    store_log(claimed, *texts, "long" * 200, "Traceback:\n  File", "<i>newest</i>")
+    section.get_by_text("<i>newest</i>").wait_for()
+    page.locator("[data-belay-refreshing] button").click()
+    newest, box = (
+        section.get_by_text("<i>newest</i>").bounding_box(),
+        section.get_by_role("group").bounding_box(),
+    )
+    assert box["y"] < newest["y"] < box["y"] + box["height"]
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+    tab.assert_accessible(".belay-log")

@@ -439,3 +439,26 @@ def test_task_claimed_ahead_runs_once_after_a_crash(project):
     skip_backoff(project)
     assert sorted(project.notes()) == list("01234")
     assert summary(project)[2:4] == [("work", "failed", 2), ("work", "succeeded", 2)]
+
+
+@pytest.mark.parametrize("isolation", ["process", "thread"])
+def test_job_log_has_the_messages_of_a_task_logger(project, isolation):
+    tasks = """
+        import logging
+        from celery.utils.log import get_task_logger
+
+        @app.task
+        def speak(item):
+            logging.getLogger("celery").setLevel("INFO")
+            logging.getLogger("celery.task").propagate = False
+            get_task_logger(__name__).warning("%s is low", item)
+            print(item, "was printed")
+    """
+    create(project, tasks, "BELAY['JOB_LOGS'] = True", celery={"ISOLATION": isolation})
+    call(project, "speak.delay('ink'); speak.delay('paper')")
+    project.work()
+    for job_id, item in (("1", "ink"), ("2", "paper")):
+        log = project.manage("belay_jobs", "show", job_id).stdout.partition("Log:")[2]
+        assert f"{item} is low" in log
+        assert log.count("is low") == log.count("was printed") == 1
+        assert "succeeded" not in log

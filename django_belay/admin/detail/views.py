@@ -45,6 +45,7 @@ from django_belay.records.reserved import (
     ENQUEUED_JOBS,
     FIRST_KEY,
     HIDDEN_STEPS,
+    LOG_SIGNAL,
     STATE_SIGNAL,
     Place,
     Trait,
@@ -53,6 +54,7 @@ from django_belay.records.reserved import (
 from django_belay.records.step_history import read_divergences, split_report
 
 from .buttons import JobButtons
+from .job_log import build_log
 from .queries import HistoryPage, load_payload_text, read_history_page, signal_key
 from .summary import get_columns, get_summary
 from .timeline import Timeline, build_row_payload
@@ -185,6 +187,7 @@ class JobDetailAdmin(JobListAdmin):
             "summary": get_summary(facts, history, urls) + links,
             "with_payloads": with_payloads,
             "payloads": _payloads(job, published, urls) if with_payloads else (),
+            "log": build_log(job) if with_payloads else None,
             "unread": timeline.build_unread(),
             "entries": entries,
             "pages": pages,
@@ -224,8 +227,9 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         is_continuation=Q(meta__has_key=FIRST_KEY),
     )
     if with_payloads:
+        log = Signal.objects.filter(scope=job_scope(job_id), name=LOG_SIGNAL).values("payload")
         is_short = When(result_size__lte=MAX_RESULT_BYTES, then=F("result"))
-        queryset = queryset.annotate(result_size=Length("result"))
+        queryset = queryset.annotate(result_size=Length("result"), log=log)
         queryset = queryset.annotate(result_content=Case(is_short, default=None, output_field=BinaryField()))
     else:
         queryset = queryset.defer("input", "meta")

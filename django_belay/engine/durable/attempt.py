@@ -16,6 +16,7 @@ from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
@@ -261,7 +262,7 @@ class Attempt:
         )
 
     @block
-    def in_step(self, sequence: CallSequence) -> Generator[None, None, None]:
+    def in_step(self, sequence: CallSequence, invocation: Invocation) -> Generator[None, None, None]:
         """Enter the sequence of a step's function."""
         try:
             self.run.running_steps[sequence.path] = None
@@ -269,6 +270,7 @@ class Attempt:
                 yield
         except BaseException as error:
             note_step(error, sequence.parents)
+            log_failure(self.run, sequence.path, error, invocation)
             if sequence.header is None and isinstance(error, Exception):
                 note_unrecorded_error(self.run, sequence.path)
             self.steps.untrack_name(sequence.path)

@@ -108,6 +108,8 @@ class Finisher:
         acks = [ack for ack in optional_acks if ack is not None]
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         call_hook(self._hooks.after_job)
+        if run.log:
+            run.log.close()
         # An extension must learn of a cancellation, which can replace any outcome of a job that raised.
         is_wanted = self._hooks.wants_outcome(run.job.kind) or (
             run.definition.extension is not None and any(result.error is not None for result in results)
@@ -127,7 +129,7 @@ class Finisher:
         run = result.run
         is_observed = self._hooks.wants_outcome(run.job.kind) or worker_log.isEnabledFor(self._log_level)
         is_plain_return = result.error is None and type(result.value) is not Continuation
-        if not is_plain_return or run.is_interrupted or is_observed:
+        if not is_plain_return or run.is_interrupted or is_observed or (run.log and not run.log.is_empty):
             return []
         try:
             acks = [Ack(lease=run.lease, outcome=_success(result.value))]

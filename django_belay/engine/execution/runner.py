@@ -28,11 +28,13 @@ from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.durable.waits.child_waits import park_again
+from django_belay.engine.execution import log_capture
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.isolation import IsolatedRun
+from django_belay.engine.log_writer import LogWriter, may_keep_log
 from django_belay.engine.outcomes import build_error_entry
-from django_belay.engine.run import AsyncRun, Decline, Run, current_run
+from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.shared_keys import warn_about_shared_partition
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
@@ -61,6 +63,7 @@ class DecidedRun(Run):
         definition = replace(original.definition, options=JobOptions())
         super().__init__(original.job, definition, claimed_at=original.claimed_at)
         self.original = original
+        self.log = original.log
         self.members = original.members if isinstance(original, ChunkRun) else [original]
         self.error = error
         self.started = time.perf_counter() - duration_s
@@ -73,10 +76,19 @@ class DecidedRun(Run):
 class Runner:
     """Runs jobs inside their middleware, then submits and returns their acks."""
 
-    def __init__(self, services: Services, submit: Submit = lambda acks, wait: ()) -> None:
+    def __init__(
+        self,
+        services: Services,
+        submit: Submit = lambda acks, wait: (),
+        create_log: Callable[[Run], RunLog] | None = None,
+    ) -> None:
         self._services = services
         if services.options.patch_stdlib:
             track_pools()
+        self._create_log = None
+        if services.options.job_logs:
+            log_capture.install()
+            self._create_log = create_log or LogWriter(services.storage, services.clock).open
         self.finisher = Finisher(services, submit)
         self._call = with_middleware(self._call_function, services.options.middleware)
 
@@ -133,10 +145,16 @@ class Runner:
                 run.original.stop_resources()
                 results = [AttemptResult(member, error=run.error) for member in run.members]
                 return self.finisher.finish(run, results, started=run.started)
+            self.open_log(run)
             if isinstance(run, ChunkRun):
                 return self._run_chunk(run)
             attempt = Attempt(run, self._services)
             return self.start_or_park(attempt) or self._run_and_finish(attempt)
+
+    def open_log(self, run: Run) -> None:
+        """Start to keep the messages that a run logs, if ``JOB_LOGS`` applies to it."""
+        if self._create_log and may_keep_log(run):
+            run.log = self._create_log(run)
 
     def perform(self, attempt: Attempt) -> Any:
         """Call the job's code with empty context variables and return its result, without acking."""

@@ -138,6 +138,7 @@ class AsyncExecutor:
     async def _execute(self, run: AsyncRun) -> list[Ack]:
         # The names of a synchronous job's calls depend on the thread that makes them.
         caller = self._blocking.call if run.definition.is_async else call_sync
+        self._runner.open_log(run)
         attempt = Attempt(run, self._services, caller=caller)
         if not run.is_first or self._services.hooks.wants_start():
             park_acks = await self._blocking.call(lambda: self._runner.start_or_park(attempt))

@@ -36,6 +36,7 @@ from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ProcessDied, Snooze, Timeout
+from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
@@ -191,6 +192,7 @@ class IsolatedExecutor:
 
     def _run_in_process(self, run: IsolatedRun, process: _JobProcess) -> list[Ack]:
         connection, is_reusable = process.connection, False
+        self._runner.open_log(run)
         try:
             connection.send(
                 Assignment(
@@ -214,6 +216,8 @@ class IsolatedExecutor:
                 self.short_kinds.discard(run.job.kind)
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, duration_s)
+            if run.log:
+                run.log.close()
             if wants_reply:
                 stored, is_reusable = self._runner.finisher.submit(acks, True), False
                 with contextlib.suppress(EOFError, OSError):
@@ -298,13 +302,16 @@ class _JobProcess:
 
     def receive(self, run: Run) -> Any:
         """Return the next message that is not a progress report. Raise ``EOFError`` if the process exits."""
-        while isinstance(message := self._read(), Counted | Paused | Held | CancelStage):
+        while isinstance(message := self._read(), Counted | Paused | Held | CancelStage | Message):
             if isinstance(message, Paused):
                 run.set_paused(message.is_paused)
             elif isinstance(message, Held):
                 self._services.held_slots.set_held(run, message.hold)
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
+            elif isinstance(message, Message):
+                if run.log:
+                    run.log.add(message)
             else:
                 self._services.rollups.add(message.queue, message.kind, message.names, message.amount)
         return message

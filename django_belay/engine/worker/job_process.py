@@ -27,6 +27,7 @@ from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker import forks
 from django_belay.engine.worker.isolated_executor import Assignment, Counted, Held, Paused
 from django_belay.exceptions import Shutdown, Timeout
+from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack, Storage
 
 INTERRUPTIONS: dict[str, Interruption] = {one.__name__: one for one in (Timeout, Shutdown, Interrupted)}
@@ -40,13 +41,13 @@ class _ForwardingRecorder(Recorder):
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._lock = threading.Lock()
+        self.lock = threading.RLock()
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         self.send(Counted(queue, kind, names, amount))
 
-    def send(self, message: Counted | Paused | Held | CancelStage) -> None:
-        with self._lock, contextlib.suppress(OSError):
+    def send(self, message: Counted | Paused | Held | CancelStage | Message) -> None:
+        with self.lock, contextlib.suppress(OSError):
             self._connection.send(message)
 
 
@@ -59,6 +60,25 @@ class _ForwardingSlots(HeldSlots):
 
     def set_held(self, run: Run, hold: Hold | None) -> None:
         self._send(Held(hold))
+
+
+class _ForwardingLog:
+    """Sends each message to the worker process at once, so that it needs no connection and survives a kill."""
+
+    is_empty = True
+
+    def __init__(self, recorder: _ForwardingRecorder) -> None:
+        self._recorder = recorder
+        self._is_closed = False
+
+    def add(self, message: Message) -> None:
+        with self._recorder.lock:
+            if not self._is_closed:
+                self._recorder.send(message)
+
+    def close(self) -> None:
+        with self._recorder.lock:  # No message from another thread may follow the ack.
+            self._is_closed = True
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
@@ -116,7 +136,7 @@ def _run_job(
         connection.send((acks, wait, _is_reusable(run)))
         return (get_reply() or ()) if wait else ()
 
-    Runner(services, submit).execute(run)
+    Runner(services, submit, lambda _: _ForwardingLog(recorder)).execute(run)
     if has_waited:
         connection.send(_is_reusable(run))
 

@@ -20,6 +20,7 @@ from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.liveness import hash_kind, list_running_steps
+from django_belay.engine.log_writer import LogWriter
 from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.services import Services
@@ -94,7 +95,8 @@ class WorkerProcess:
             on_released=self._poke,
             on_due_later=lambda due: self.slots.poke_in((due - services.clock.now()).total_seconds()),
         )
-        runner = Runner(services, self.acks.submit)
+        self._logs = LogWriter(services.storage, services.clock, has_thread=True)
+        runner = Runner(services, self.acks.submit, self._logs.open)
         self.executor = Executor(
             services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watchdog=self.watchdog
         )
@@ -121,6 +123,7 @@ class WorkerProcess:
             for _ in range(0 if once else self.producer.refills.threads)
         ]
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
+        self._log_loop = Loop("log", self._logs.run_once, wake=self._logs.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
         self._wait_loop = Loop("wait", self.in_place_waits.run_once, wake=self.in_place_waits.close)
         self._interrupt_loop = Loop(
@@ -157,6 +160,8 @@ class WorkerProcess:
             self._rollup_loop,
         ):
             loop.start()
+        if self._options.job_logs:
+            self._log_loop.start()
         if (isolation := self.executor.isolation) is not None:
             isolation.wait_until_ready(self._stop)
             if self._services.registry.extensions:
@@ -173,6 +178,7 @@ class WorkerProcess:
         if self.executor.isolation is not None:
             self.executor.isolation.close()
         self._renew_loop.stop()
+        self._log_loop.stop()
         self._interrupt_loop.stop()
         return is_clean
 
@@ -334,6 +340,7 @@ class WorkerProcess:
     def _shut_down(self) -> bool:
         jobs_finished = self._wait_for_jobs()
         if not jobs_finished:
+            self._logs.write_soon()
             self._services.gate.close(CLEANUP_S)
             for run in self.executor.active():
                 run.interrupt(Shutdown)

@@ -24,6 +24,7 @@ from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.management.job_report import format_report
+from django_belay.management.log_report import log_as_json
 from django_belay.management.output import PrintingCommand
 from django_belay.parsing import clean, parse_ids, parse_money
 from django_belay.records.messages import has_continued
@@ -132,7 +133,9 @@ class Command(PrintingCommand):
         steps, events = handle.steps(), client.get_events(handle.job.id, limit=MAX_EVENTS)
         if self.format != "text":
             job = output.job_as_json(handle.job)
-            self.stdout.write(output.dump({"job": job, "steps": steps, "events": events}))
+            self.stdout.write(
+                output.dump({"job": job, "steps": steps, "events": events, **log_as_json(handle.job)})
+            )
             return
         if not wait_for_index():
             arguments.warn(

@@ -55,6 +55,14 @@ class SignalStorage(Protocol):
     def put_state(self, lease: Lease, payload: JSON, *, now: datetime) -> bool:
         """Replace a running job's published value. Do nothing and return false if the lease is lost."""
 
+    @read()
+    def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
+        """Return the log of each job, or ``None`` for a job that has none."""
+
+    @write(repeatable=True)
+    def put_logs(self, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime) -> list[int]:
+        """Replace the logs of running jobs, ignoring lost leases. Skip locked jobs and return their IDs."""
+
     def clear_signal(self, scope: str, name: str) -> bool:
         """Delete a signal and return whether it existed."""
 

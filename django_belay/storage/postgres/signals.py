@@ -14,7 +14,7 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import SIGNAL_POKE
+from django_belay.records.reserved import LOG_SIGNAL, SIGNAL_POKE
 from django_belay.records.unread_signals import find_unread
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
@@ -90,6 +90,22 @@ class SignalMixin(PinMixin):
     def put_state(self, lease: Lease, payload: JSON, *, now: datetime) -> bool:
         params = {**holder_params(lease), "payload": json_text(payload)}
         return bool(self.session.run("put_state", {**params, "now": now}))
+
+    def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
+        scopes = [names.job_scope(job_id) for job_id in job_ids]
+        payloads: dict[str, JSON] = dict(
+            self.session.run("find_payloads", {"scopes": scopes, "name": LOG_SIGNAL})
+        )
+        return [payloads.get(scope) for scope in scopes]
+
+    def put_logs(self, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime) -> list[int]:
+        params = {
+            "job_ids": [lease.job_id for lease in leases],
+            "holders": [lease.leased_by for lease in leases],
+            "payloads": [json_text(payload) for payload in payloads],
+            "now": now,
+        }
+        return [job_id for (job_id,) in self.session.run("put_logs", params)]
 
     def clear_signal(self, scope: str, name: str) -> bool:
         return (scope,) in self.session.run("clear_signal", {"scope": scope, "name": name})

@@ -10,9 +10,11 @@ from django.contrib.auth.models import Group
 from django.db import connection
 
 from django_belay import queues
+from django_belay.records.job_log import Tail
 from tests.app import isolated_jobs as jobs
 from tests.app import worker_jobs
 from tests.integration.lookups import count, get_row
+from tests.integration.manual_worker import storage
 from tests.integration.workers import Site, StartWorker, eventually, is_running
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
@@ -145,3 +147,10 @@ def test_running_worker_picks_up_new_queues_and_pause_signals(site: Site, start_
     worker.process.send_signal(signal.SIGUSR2)
     worker.await_log("WARNING Resumed claiming jobs.")
     assert late.result(timeout=30) == "late"
+
+
+def test_log_survives_the_death_of_the_process(start_worker: StartWorker) -> None:
+    handle = jobs.logs_and_dies.enqueue()
+    assert start_worker("--until-empty", JOB_LOGS=True).wait() == 0
+    lines = Tail.decode(*storage().get_logs([handle.id])).lines
+    assert [(line.attempt, line.message.text) for line in lines] == [(1, "last words"), (2, "last words")]

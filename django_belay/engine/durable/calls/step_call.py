@@ -35,6 +35,7 @@ from django_belay.engine.durable.calls import (
     path_checks,
     step_retries,
 )
+from django_belay.engine.durable.calls.failed_arguments import Invocation
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -108,6 +109,7 @@ class StepCall:
         self,
         attempt: Attempt,
         definition: StepDefinition,
+        invocation: Invocation,
         arguments: dict[str, str],
         objects: dict[str, Argument],
         values: dict[str, Any],
@@ -124,6 +126,7 @@ class StepCall:
         self._values = values
         self._attempt = attempt
         self._definition = definition
+        self._invocation = invocation
         self._objects = objects
         calls = self._calls = attempt.calls
         self._steps = calls.steps
@@ -219,7 +222,7 @@ class StepCall:
         self._prepare()
         sequence = self._new_sequence()
         try:
-            with self._attempt.in_step(sequence):
+            with self._attempt.in_step(sequence, self._invocation):
                 self._attempt.admit(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:
@@ -290,7 +293,7 @@ class StepCall:
         await call(self._prepare)
         sequence = self._new_sequence()
         try:
-            with self._attempt.in_step(sequence):
+            with self._attempt.in_step(sequence, self._invocation):
                 await self._attempt.admit_async(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:

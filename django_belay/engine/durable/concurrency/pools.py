@@ -60,6 +60,12 @@ def join_submitter() -> Attempt | None:
     return task[0]
 
 
+def find_caller() -> _Task | None:
+    """Return the attempt and the sequence of the calling code, without making a pool thread part of its job."""
+    attempt, sequence = current_attempt.get(), current_sequence.get()
+    return (attempt, sequence) if attempt and sequence else _pool_task.get()
+
+
 def joined(attempt: Attempt) -> Attempt:
     """Return ``attempt``, after making a pool thread number its own calls. Version 1 of the rules did not."""
     if current_attempt.get() is None and not attempt.root.is_legacy:

@@ -112,7 +112,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value
-            with attempt.in_step(sequence):
+            with attempt.in_step(sequence, (function, args, kwargs, ())):
                 await attempt.admit_async(function)
                 if atomic:
                     return await call_sync(lambda: sequence.call(steps.perform, spec, call))

@@ -113,7 +113,7 @@ class JobContext(DeprecatedMethods):
             if recorded:
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
-            with attempt.in_step(sequence):
+            with attempt.in_step(sequence, (function, args, kwargs, ())):
                 attempt.admit(function)
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 

@@ -11,8 +11,10 @@ from functools import cache
 from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import JSON, Job, Lease
+from django_belay.contract.names import job_scope
 from django_belay.exceptions import Contended
 from django_belay.records.messages import Inbox
+from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import Refusal, StepLimit
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
@@ -127,6 +129,20 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().find_held_keys(keys)
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
+
+    def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
+        try:
+            return super().get_logs(job_ids)
+        except UnknownOperation:
+            signals = [self.find_signal([job_scope(job_id)], LOG_SIGNAL) for job_id in job_ids]
+            return [signal and signal.payload for signal in signals]
+
+    def put_logs(self, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime) -> list[int]:
+        try:
+            return super().put_logs(leases, payloads, now=now)
+        except UnknownOperation:  # It could neither check the leases nor prune the logs with their jobs.
+            _warn_of_older_owner("the writes of JOB_LOGS")
+            return []
 
     def list_used_queues(self) -> list[str]:
         try:

@@ -14,7 +14,7 @@ from django_belay.contract.outcome import Awaiting
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
-from django_belay.records.reserved import STATE_SIGNAL, Lifetime, Place, select
+from django_belay.records.reserved import LOG_SIGNAL, STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.marks import write
 from django_belay.storage.journal.state.tables import find_signal_job
@@ -79,6 +79,20 @@ class SignalOperations(StepOperations):
         if is_held := is_running(txn, lease):
             transitions.write_signal(txn, job_scope(lease.job_id), STATE_SIGNAL, payload)
         return is_held
+
+    @locked
+    def get_logs(self, txn: Transaction, job_ids: Sequence[int]) -> list[JSON]:
+        signals = [self.find_signal([job_scope(job_id)], LOG_SIGNAL) for job_id in job_ids]
+        return [signal and signal.payload for signal in signals]
+
+    @atomic("put_signal")
+    def put_logs(
+        self, txn: Transaction, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime
+    ) -> list[int]:
+        for lease, payload in zip(leases, payloads, strict=True):
+            if is_running(txn, lease):
+                transitions.write_signal(txn, job_scope(lease.job_id), LOG_SIGNAL, payload)
+        return []
 
     @atomic("clear_signal")
     def clear_signal(self, txn: Transaction, scope: str, name: str) -> bool:

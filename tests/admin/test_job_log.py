@@ -1,0 +1,131 @@
+"""A job's log on its page and in ``belay_jobs show``."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from io import StringIO
+
+import pytest
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import transaction
+from django.utils.functional import SimpleLazyObject
+
+from django_belay import client, conf, job, step
+from django_belay.contract.job import Lease
+from django_belay.engine.durable.calls.failed_arguments import describe_arguments
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.job_log import Line, Message, Tail
+from django_belay.registry import registry
+from django_belay.testing import drain
+from tests.admin.helpers import user_with
+from tests.app import jobs, tasks
+from tests.integration.manual_worker import claim, storage
+
+pytestmark = pytest.mark.django_db
+logger = logging.getLogger("shop.stock")
+
+
+@pytest.fixture(autouse=True)
+def job_logs(settings, monkeypatch):
+    settings.BELAY = {**settings.BELAY, "JOB_LOGS": True, "ENCRYPTION_KEYS": [bytes(32)]}
+    monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
+    factory = logging.getLogRecordFactory()
+    yield
+    logging.setLogRecordFactory(factory)
+
+
+def store_log(claimed, *texts):
+    now = conf.clock().now()
+    tail = Tail(tuple(Line(now, 1, Message("WARNING", "shop.jobs", "fetch#1", text)) for text in texts))
+    storage().put_logs([Lease.from_job(claimed)], [tail.encode()], now=now)
+    wait_for_index()
+
+
+def show(job_id, *options):
+    call_command("belay_jobs", "show", str(job_id), *options, stdout=(output := StringIO()))
+    return output.getvalue()
+
+
+def get_page(user, job_id, view="change"):
+    wait_for_index()
+    return user.get(f"/admin/belay/job/{job_id}/{view}/").content.decode()
+
+
+@step
+def complain(item: str) -> None:
+    logger.warning("%s is low", item)
+
+
+def restock(ctx):
+    with suppress(ValueError), transaction.atomic():
+        logger.warning("%s is low", "ink")
+        raise ValueError
+    complain("paper")
+    ctx.on_abort(complain, "toner")
+    ctx.fail("no stock")
+
+
+def test_log_is_payload(viewer):
+    reader = user_with("view_job", "view_job_payload")
+    handle = job(kind="restock")(restock).enqueue()
+    _, cleanup_id = drain().job_ids
+    for text in (get_page(reader, handle.id), show(handle.id)):
+        assert text.count("ink is low") == text.count("paper is low") == 1
+        assert "Attempt 1, step complain#1" in text
+        assert "level to INFO" in text
+    assert json.loads(show(handle.id, "--format=json"))["log"]["lines"][0]["text"] == "ink is low"
+    assert "toner is low" in show(cleanup_id)
+    assert "is low" not in get_page(viewer, handle.id) + get_page(viewer, handle.id, "progress")
+    assert not client.signals(handle.id)
+    assert not handle.events()
+    assert storage().get_logs([client.fork(handle.id, "complain#1").id]) == [None]
+    client.erase_payload(handle.id)
+    assert "is low" not in show(handle.id) + get_page(reader, handle.id)
+
+
+def test_encrypted_job_and_its_cleanup_store_no_log():
+    handle = job(kind="restock", encrypted=True)(restock).enqueue()
+    assert storage().get_logs(drain().job_ids) == [None, None]
+    assert "logs of encrypted jobs are not stored" in show(handle.id)
+
+
+def test_text_is_escaped():
+    handle = jobs.echo.enqueue("done")
+    store_log(*claim(), "<i>x</i>\x1b[2J\u202e\nNext:")
+    assert r"&lt;i&gt;x&lt;/i&gt;\u001b[2J\u202e" in get_page(
+        user_with("view_job", "view_job_payload"), handle.id
+    )
+    assert "<i>x</i>\\x1b[2J\\u202e\n      Next:" in show(handle.id)
+
+
+def test_empty_log_is_explained_only_with_the_setting(settings):
+    handle = jobs.echo.enqueue("done")
+    drain()
+    assert "level to INFO" in show(handle.id)
+    settings.BELAY = {**settings.BELAY, "JOB_LOGS": False}
+    assert "Log:" not in show(handle.id)
+
+
+def log_first(context, call_next):
+    logger.warning("ink is low")
+    return call_next(context)
+
+
+def test_django_task_keeps_only_its_own_messages(settings, caplog):
+    for name in ("", "django", "django_tasks"):
+        caplog.set_level(logging.DEBUG, name)
+    settings.DEBUG = True
+    settings.BELAY = {**settings.BELAY, "MIDDLEWARE": [f"{__name__}.log_first"]}
+    tasks.noop.enqueue()
+    tail = Tail.decode(*storage().get_logs(drain().job_ids))
+    assert [line.message.text for line in tail.lines] == ["ink is low"]
+
+
+def test_arguments_run_no_queries(django_assert_num_queries):
+    values = Group(pk=7), Group.objects.all(), SimpleLazyObject(Group.objects.count)
+    with django_assert_num_queries(0):
+        text = describe_arguments((lambda one, many, lazy: None, values, {}, ()))
+    assert text == "one=<auth.Group 7>, many=<QuerySet>, lazy=<SimpleLazyObject>"

@@ -1,0 +1,296 @@
+"""Capturing and writing the logs of jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from unittest import mock
+
+import pytest
+
+from django_belay import Chunk, step
+from django_belay.engine import log_writer
+from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.durable.calls.failed_arguments import describe_arguments
+from django_belay.exceptions import Unavailable
+from django_belay.logs import JobIdFilter
+from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Tail
+from tests.behaviour.engine.driver import Driver
+from tests.behaviour.supervised import eventually
+from tests.behaviour.workbench import Workbench
+
+logger = logging.getLogger("shop.orders")
+
+
+@pytest.fixture(autouse=True)
+def own_logging(monkeypatch):
+    for name, value in {"propagate": False, "filters": [], "handlers": [logging.NullHandler()]}.items():
+        monkeypatch.setattr(logger, name, value)
+    factory = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(logging.LogRecord)
+    yield
+    logging.setLogRecordFactory(factory)
+
+
+@pytest.fixture
+def run(journal_store, clock):
+    """A function that runs a job to its end and returns the texts in its log."""
+
+    def run(function):
+        driver = Driver(journal_store, clock).deploy(function, job_logs=True)
+        driver.finish()
+        return read_texts(journal_store, driver.id)
+
+    return run
+
+
+def read(store, job_id):
+    signal = store.find_signal([f"job:{job_id}"], "$log")
+    return Tail.decode(signal and signal.payload)
+
+
+def read_texts(store, job_id):
+    return [line.message.text for line in read(store, job_id).lines]
+
+
+def spy(store, name, **options):
+    return mock.patch.object(store, name, wraps=getattr(store, name), **options)
+
+
+def test_log_spans_attempts_with_one_write_per_run(driver):
+    @step(name="charge", ignore_args=["login"])
+    def charge(amount, api_key, login):
+        logger.warning("charging \0\ud800")
+        if driver.row.attempt == 1:
+            raise ValueError
+
+    def job(ctx):
+        logger.warning("starting")
+        ctx.step("reserve", logger.warning, "reserving")
+        charge(5, "sesame", "sesame")
+        ctx.sleep("rest", 60)
+
+    driver.clock.advance(1)  # A run can then tell that it is the first.
+    with spy(driver.store, "get_logs") as reads, spy(driver.store, "put_logs") as writes:
+        driver.deploy(job, job_logs=True).finish()
+    assert [(attempt, one.step, one.text) for _, attempt, one in read(driver.store, driver.id).lines] == [
+        (1, "", "starting"),
+        (1, "reserve", "reserving"),
+        (1, "charge#1", "charging ��"),
+        (1, "charge#1", "The step raised ValueError. Arguments: amount=5, api_key=***, login=***"),
+        (2, "charge#1", "charging ��"),
+    ]
+    assert (reads.call_count, writes.call_count) == (2, 2)  # The third run has nothing new.
+
+
+def test_routine_messages_cost_no_storage_call(run, journal_store, caplog):
+    caplog.set_level(logging.DEBUG, "django.db.backends")
+
+    def job(ctx):
+        logging.getLogger("django.db.backends").debug("SELECT 1")
+        logging.getLogger("django_belay.worker").warning("retrying")
+        logger.debug("below the level")
+        ctx.sleep("rest", 60)
+
+    with spy(journal_store, "get_logs") as reads, spy(journal_store, "put_logs") as writes:
+        run(job)
+    assert reads.call_count == writes.call_count == 0
+
+
+def test_logging_is_untouched_without_the_setting(journal_store, clock):
+    row = Workbench(journal_store, clock).run_once(lambda: logger.warning("hello"))
+    assert read_texts(journal_store, row.id) == logger.filters == []
+    assert logging.getLogRecordFactory() is logging.LogRecord
+
+
+def test_output_and_record_factory_are_kept(run, capsys):
+    logger.handlers = []
+    logging.setLogRecordFactory(factory := mock.Mock(wraps=logging.LogRecord))
+    assert run(lambda: logger.warning("password=%s", "sesame")) == ["password=***"]
+    assert capsys.readouterr().err == "password=sesame\n"  # From logging.lastResort.
+    assert factory.called
+
+
+def test_filters_of_the_logger_apply(run):
+    def redact(record):
+        record.msg = record.msg.replace("Jane", "someone")
+        return record.msg != "noise"
+
+    def job():
+        logger.warning("first")
+        logger.addFilter(redact)
+        logger.warning("noise")
+        logger.warning("Jane paid")
+
+    assert run(job) == ["first", "someone paid"]
+
+
+def test_awkward_records(run):
+    logger.handlers = [logging.NullHandler()]  # Those of pytest raise formatting errors.
+
+    class Talkative:
+        def __str__(self):
+            logger.warning("%s", self)
+            return "talkative"
+
+    def job():
+        logger.warning("%d items", "many")
+        logger.warning("%s", Talkative())
+        logging.makeLogRecord({})
+        try:
+            int("x")
+        except ValueError:
+            logger.exception("failed")
+
+    *texts, trace = run(job)
+    assert texts == ["%d items (could not be formatted: TypeError)", "talkative"]
+    assert trace.startswith("failed\nTraceback")
+    assert 'int("x")' in trace
+
+
+@pytest.mark.parametrize("padding", [0, 3000])
+def test_flood_keeps_the_newest_lines(run, journal_store, padding):
+    def job():
+        for number in range(600):
+            logger.warning("%s %s", number, "x" * padding)
+
+    with spy(journal_store, "put_logs") as writes:
+        texts = run(job)
+    [((_, [payload]), _)] = writes.call_args_list
+    assert texts[-1].startswith("599 ")
+    assert len(texts) <= MAX_LINES
+    assert len(json.dumps(payload)) <= MAX_BYTES
+    assert payload["truncated"]
+
+
+def test_replayed_lines_do_not_push_out_others(run):
+    numbers = iter(range(1000))
+
+    def job(ctx):
+        ctx.step("first", logger.warning, "useful")
+        for _ in range(300):
+            logger.warning("different in every run: %s", next(numbers))
+        ctx.sleep("rest", 60)
+        logger.warning("done")
+
+    texts = run(job)
+    assert (texts[0], texts[-1]) == ("useful", "done")
+
+
+def test_line_before_a_wait_appears_once_per_call(journal_store, clock):
+    def job(ctx):
+        for name in "abc":
+            logger.warning("waiting")
+            ctx.wait_signal(name)
+
+    driver = Driver(journal_store, clock).deploy(job, job_logs=True)
+    for name in "abc":
+        driver.run()
+        driver.signal(name, 1)
+    driver.finish()
+    assert read_texts(journal_store, driver.id) == ["waiting"] * 3
+
+
+def test_pool_thread_logs_in_its_step(journal_store, clock):
+    def fetch():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(logger.warning, "pooled")
+
+    row = Workbench(journal_store, clock, job_logs=True).run_once(lambda ctx: ctx.step("fetch", fetch))
+    assert [line.message.step for line in read(journal_store, row.id).lines] == ["fetch"]
+
+
+def test_chunk_shares_one_write_and_the_size_limit(journal_store, clock):
+    def job(items):
+        for _ in range(50):
+            logger.warning("x" * 1000)
+
+    bench = Workbench(journal_store, clock, job_logs=True)
+    bench.define(job, chunk=Chunk(size=3))
+    ids = [bench.add() for _ in range(3)]
+    with spy(journal_store, "put_logs") as writes:
+        bench.runner.execute_all(ChunkRun([bench.prepare() for _ in ids]))
+    assert writes.call_count == 1
+    assert all(0 < read(journal_store, job_id).size <= MAX_BYTES / 3 for job_id in ids)
+
+
+def test_arguments_of_a_named_async_step(run):
+    async def divide(number, token):
+        return 1 / number
+
+    async def job(ctx):
+        await ctx.step("divide", divide, ctx.attempt - 1, "sesame")
+
+    assert run(job) == ["The step raised ZeroDivisionError. Arguments: number=0, token=***"]
+
+
+@dataclass(slots=True)
+class Login:
+    user: str = "jane"
+    password: str = "sesame"
+    pin: int = field(default=1, repr=False)
+
+
+def test_short_form_of_arguments():
+    for value, expected in [
+        (Login(), "Login(user='jane', password=***)"),
+        ({"token": 1, "rows": [[1]]}, "{'token': ***, 'rows': [<list>]}"),
+        ([("Cookie", "sesame")], "[['Cookie', ***]]"),
+        (list(range(100)), "[0, 1, 2, 3, 4, …]"),
+        ("db://jane:sesame@host", "'db://jane:***@host'"),
+        ("x" * 1000, repr("x" * 77 + "…")),
+        (10**5000, "<int>"),
+    ]:
+        assert describe_arguments((lambda value: None, [value], {}, ())) == f"value={expected}"
+    assert describe_arguments((lambda: None, ["sesame"], {"n": 1}, ())) == "<str>, n=1"
+
+
+def test_filter_adds_the_job_id(journal_store, clock):
+    ids = []
+    logger.filters = [JobIdFilter(), lambda record: ids.append(record.belay_job_id)]
+    row = Workbench(journal_store, clock).run_once(lambda: logger.warning("inside"))
+    logger.warning("outside")
+    logger.warning("about a job", extra={"belay_job_id": 99})
+    assert ids == [row.id, None, 99]
+
+
+@pytest.mark.slow
+def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
+    monkeypatch.setattr(log_writer, "INTERVAL_S", 0.02)
+    may_finish = threading.Event()
+
+    async def job(ctx):
+        await asyncio.to_thread(logger.warning, "started %s", ctx.id)
+        await asyncio.to_thread(may_finish.wait, 20)
+        logger.warning("finished")
+
+    child = make_child(job, job_logs=True)
+    ids = [child.add(), child.add()]
+    child.start()
+    eventually(lambda: all(read_texts(store, job_id) for job_id in ids))
+    may_finish.set()
+    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    assert [read_texts(store, job_id) for job_id in ids] == [[f"started {n}", "finished"] for n in ids]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["locked", "fails_once", "fails", "hangs"])
+def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, connection, monkeypatch, fault):
+    monkeypatch.setattr(log_writer, "CLOSE_S", 0.05 if fault == "hangs" else 60)
+    child = make_child(lambda: logger.warning("hello"), job_logs=True)
+    job_id, has_succeeded = child.add(), threading.Event()
+    effects = {
+        "locked": [[job_id], [job_id], mock.DEFAULT],
+        "fails_once": [Unavailable("down"), mock.DEFAULT],
+        "fails": Unavailable("down"),
+        "hangs": lambda *_, now: has_succeeded.wait(60) and [],
+    }
+    with spy(store, "put_logs", side_effect=effects[fault]):
+        child.start()
+        eventually(lambda: child.state(job_id) == "succeeded")
+        has_succeeded.set()
+    assert read_texts(store, job_id) == (["hello"] if fault in ("locked", "fails_once") else [])
