@@ -52,6 +52,7 @@ RECOMMENDED = {
     "QUEUES": {"default": 10},
     "STRICT_REPLAY": True,
     "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
+    "JOB_LOGS": True,
 }
 #: The settings to which several pages add entries.
 EARLIER = {
