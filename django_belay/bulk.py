@@ -86,13 +86,20 @@ def where(**parts: Any) -> JobFilter:
 
 
 def retry(
-    jobs: JobFilter, *, budget: Budget | None = None, force: bool = False, limit: int | None = None
+    jobs: JobFilter,
+    *,
+    budget: Budget | None = None,
+    force: bool = False,
+    after_compensations: bool = False,
+    limit: int | None = None,
 ) -> Iterator[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
 
-    ``budget`` and ``force`` apply to each job. See ``client.retry()``.
+    ``budget``, ``force`` and ``after_compensations`` apply to each job. See ``client.retry()``.
     """
-    yield from apply(Retry.with_budget(budget, force=force), jobs, limit=limit)
+    yield from apply(
+        Retry.with_budget(budget, force=force, after_compensations=after_compensations), jobs, limit=limit
+    )
 
 
 def cancel(

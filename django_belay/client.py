@@ -203,7 +203,12 @@ def cancel(
 
 
 def retry(
-    job_id: int | str, *, budget: Budget | None = None, force: bool = False, join: bool = False
+    job_id: int | str,
+    *,
+    budget: Budget | None = None,
+    force: bool = False,
+    after_compensations: bool = False,
+    join: bool = False,
 ) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
@@ -215,9 +220,13 @@ def retry(
             the job's budget includes its children, the descendants that it stopped are retried too.
         force: Continue a job that is not retried because its exception handler called a step. Its earlier
             steps do not run again. If the failed work cannot run again either, ``reason`` names the fork to use.
+        after_compensations: Continue a job whose ``ctx.on_abort()`` calls have finished. Pass it only if they undid
+            nothing, because no finished step runs again. They run again if the job fails or is cancelled again.
         join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
     """
-    return control.apply(Retry.with_budget(budget, force=force), job_id, join=join)
+    return control.apply(
+        Retry.with_budget(budget, force=force, after_compensations=after_compensations), job_id, join=join
+    )
 
 
 def reschedule(

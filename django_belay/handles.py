@@ -190,10 +190,17 @@ class JobHandle(Generic[R_co]):
         return self._control(Cancel(reason=reason, tree=tree, interrupt=interrupt), join)
 
     def retry(
-        self, *, budget: Budget | None = None, force: bool = False, join: bool = False
+        self,
+        *,
+        budget: Budget | None = None,
+        force: bool = False,
+        after_compensations: bool = False,
+        join: bool = False,
     ) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
-        return self._control(Retry.with_budget(budget, force=force), join)
+        return self._control(
+            Retry.with_budget(budget, force=force, after_compensations=after_compensations), join
+        )
 
     def fork(
         self,

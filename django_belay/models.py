@@ -323,9 +323,11 @@ class Job(ReadOnlyModel):
         """The total cost of the job's steps, in dollars."""
         return to_dollars(self.spent_usd_micros)
 
-    def retry(self, *, force: bool = False, join: bool = False) -> Controlled | Deferred[Controlled]:
+    def retry(
+        self, *, force: bool = False, after_compensations: bool = False, join: bool = False
+    ) -> Controlled | Deferred[Controlled]:
         """Run a failed or cancelled job again; see ``django_belay.client.retry()``."""
-        return client.retry(self.pk, force=force, join=join)
+        return client.retry(self.pk, force=force, after_compensations=after_compensations, join=join)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False

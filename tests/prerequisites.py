@@ -9,6 +9,8 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 #: The published test vectors of both contracts, which are not part of this repository.
 VECTORS = Path(os.environ.get("BELAY_SHARED_FIXTURES") or ROOT.parent / "shared" / "fixtures")
+#: Sample programs and their runner, which are not part of this repository either.
+PROGRAMS = Path(os.environ.get("BELAY_SHARED_PROGRAMS") or VECTORS.parent / "programs")
 VECTOR_SETS = ("envelope", "store-v2")
 
 

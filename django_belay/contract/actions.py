@@ -101,7 +101,8 @@ class Retry(Transition):
     """Run a job again, clearing its cancel flag and allowing one more attempt.
 
     A job is skipped if another job now has its unique key, or if it has begun to undo its work. Without ``force``,
-    so is a job whose exception handler made durable calls. See ``records.handled_error``.
+    so is a job whose exception handler made durable calls. See ``records.handled_error``. For
+    ``after_compensations``, see ``records.resumption``.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
     retried too. If there are any, the action succeeds even if the job itself cannot be retried.
@@ -117,18 +118,22 @@ class Retry(Transition):
     tokens: int | None = None
     include_children: bool = False
     force: bool = False
+    after_compensations: bool = False
 
     @classmethod
-    def with_budget(cls, budget: Budget | None, *, force: bool = False) -> Retry:
+    def with_budget(
+        cls, budget: Budget | None, *, force: bool = False, after_compensations: bool = False
+    ) -> Retry:
         """Return a retry that sets the limits of ``budget``, if there is one."""
         if budget is None:
-            return cls(force=bool(force))
+            return cls(force=bool(force), after_compensations=bool(after_compensations))
         check_budget(budget)
         return cls(
             usd_micros=budget.usd_micros,
             tokens=budget.tokens,
             include_children=budget.include_children,
             force=bool(force),
+            after_compensations=bool(after_compensations),
         )
 
     @property

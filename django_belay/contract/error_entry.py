@@ -32,6 +32,10 @@ OMITTED: Final = "omitted"
 #: The keys that are true in an entry that needs no attention. They are not payload, so erasing keeps them.
 MARKS: Final = ("dismissed", "expected")
 
+#: The key of the recorded call, and of the call that a run made in its place.
+MISMATCH: Final = "mismatch"
+
+_MISMATCH: Final = "_belay_mismatch"
 _STEPS: Final = "_belay_steps"
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
@@ -55,6 +59,7 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
         **_bases_field(type(error)),
         **_location_field(error),
         **step_field(error),
+        **vars(error).get(_MISMATCH, {}),
     }
 
 
@@ -82,6 +87,11 @@ def note_step(error: BaseException, steps: Sequence[str]) -> None:
     """Mark an exception with the names of the steps that it was raised in, outermost first."""
     if vars(error).get(_STEPS, [])[: len(steps)] != list(steps):
         vars(error)[_STEPS] = list(steps)
+
+
+def note_mismatch(error: BaseException, recorded: str, called: str) -> None:
+    """Mark an exception with the call at which a run left its history, so that a fork can start there."""
+    vars(error)[_MISMATCH] = {MISMATCH: [recorded, called]}
 
 
 def step_field(error: BaseException) -> dict[str, JSON]:

@@ -9,6 +9,14 @@ from django_belay.models import Job
 
 #: The errors that a retry repeats until the job's code matches its step history again.
 MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
+_CODE_ERRORS: Final = (
+    "ConfigurationError",
+    "ForeignReservedStep",
+    "StepReused",
+    "StepTooLarge",
+    "UnknownKind",
+)
+_UNSTORABLE: Final = "django_belay.contract.envelope.EnvelopeError"
 
 
 def get_errors(job: Job) -> list[dict[str, Any]]:
@@ -33,6 +41,16 @@ def get_last_error(job: Job) -> dict[str, Any]:
     """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
     errors = get_errors(job)
     return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
+
+
+def needs_code_change(job: Any) -> bool:
+    """Return whether every attempt with the same code and settings raises the job's last error."""
+    error = get_last_error(job)
+    if has_error(job, "InvalidInput"):
+        return "steps" not in error  # A step may read other data when it runs again.
+    bases = error.get("bases")
+    is_unstorable = error.get("type") == _UNSTORABLE or (isinstance(bases, list) and _UNSTORABLE in bases)
+    return is_unstorable or has_error(job, *MISMATCHES, *_CODE_ERRORS)
 
 
 def has_error(job: Any, *classes: str) -> bool:

@@ -13,20 +13,30 @@ from typing import Any, Final
 from django.db.models import Count, Q, Sum
 from django.db.models.functions import Length
 
+from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.timezones import to_project_time
+from django_belay.contract.actions import Retry
+from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import RunStatus
+from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import find_running_step
+from django_belay.engine.liveness import find_running_step, get_worker_status
 from django_belay.exceptions import BelayError
+from django_belay.failures import stored_jobs
 from django_belay.inspection.retrying import step_errors
 from django_belay.models import Event, Job, Signal, Step
-from django_belay.records import cleanup
+from django_belay.problems.metrics import Worker
+from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED
 from django_belay.records.debounce import is_debounced
+from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import HandledError
+from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.reserved import (
     ANSWER,
+    CHILD_FAILURES,
     DIVERGED,
     ENQUEUED_JOBS,
     FAILED,
@@ -40,15 +50,19 @@ from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import SHARED
 from django_belay.storage.base import Storage
 
-from .handled_errors import read_handled_error
+from .failed_children import list_generations
+from .handled_errors import read_handled_error, read_steps
 from .requests import find_prompts, unanswered_requests
-from .states import count_states, count_unfinished, read_most_urgent, split_ready
+from .states import count_states, count_unfinished, read_most_urgent, split_ready, with_display_state
+from .times import get_now
 from .values import MAX_INTERNAL_BYTES
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200
 #: Maximum number of names or jobs in a list.
 MAX_LISTED: Final = 20
+#: The number of failed descendants that are checked before a retry of them all is offered.
+MAX_CHECKED: Final = 200
 
 #: The signals that a run writes to its own job's scope.
 _OWN_SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
@@ -97,6 +111,10 @@ class JobFacts:
     job: Any
     now: datetime
     with_payloads: bool
+
+    @classmethod
+    def of_row(cls, row: JobRow, *, has_steps: bool = True, with_payloads: bool) -> JobFacts:
+        return cls(job=_to_model(row, has_steps=has_steps), now=get_now(), with_payloads=with_payloads)
 
     @cached_property
     def approvals(self) -> frozenset[str]:
@@ -148,6 +166,44 @@ class JobFacts:
         return read_handled_error(self.job) if cleanup.UNDONE in self.markers else None
 
     @cached_property
+    def history(self) -> Sequence[StepRow]:
+        """All records with their values. Only a job that a plain retry cannot finish needs them."""
+        return read_steps(self.job)
+
+    @cached_property
+    def has_caught_failures(self) -> bool:
+        return bool(self._steps.filter(starts_with((FAILED, CHILD_FAILURES))).exists())
+
+    @cached_property
+    def cleanup_jobs(self) -> Sequence[Job]:
+        """The cleanup jobs of the job's latest failure or cancellation."""
+        abort = cleanup.Cancellation.latest(self.job.pk, self.job.errors)
+        jobs = self.jobs.filter(unique_key__in=[abort.key, abort.abort_key]).only("state", "unique_key")
+        return list(with_display_state(jobs)) if self.job.is_finished else []
+
+    @cached_property
+    def can_resume(self) -> bool:
+        """Whether the job's compensations have run, and allow it to continue if they undid nothing."""
+        if cleanup.COMPENSATING not in self.markers or cleanup.STARTED in self.markers:
+            return False
+        states = {job.unique_key: job.state for job in self.cleanup_jobs}
+        return resumption.find_obstacle(self.history, states.get) is None
+
+    @cached_property
+    def failed_descendants(self) -> Sequence[Any]:
+        """The first of the jobs that a retry with children would include."""
+        if Retry.states.isdisjoint(self.children.counts):
+            return []
+        return [job for jobs in list_generations(self.jobs, self.job.pk, limit=MAX_CHECKED) for job in jobs]
+
+    @cached_property
+    def is_unknown_kind(self) -> bool:
+        """Whether the job's queue has workers, and none of them has its code."""
+        with suppress(BelayError):  # Do not wait for the journal to have an owner.
+            return _is_unknown(self.job, self.now)
+        return False
+
+    @cached_property
     def last_step(self) -> str | None:
         """The name of the last of the job's own steps that finished."""
         names = (
@@ -186,7 +242,7 @@ class JobFacts:
 
     @cached_property
     def children(self) -> ChildSummary:
-        children = self._jobs.children_of(self.job.pk).order_by()
+        children = self.jobs.children_of(self.job.pk).order_by()
         groups = children.values("state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros"))
         return ChildSummary(
             counts=split_ready({group["state"]: group["count"] for group in groups}, children),
@@ -198,7 +254,7 @@ class JobFacts:
         job = self.job
         if job.state != "held" or not job.workflow_id or not job.wf_deps:
             return Dependencies()
-        members = self._jobs.in_workflow(job.workflow_id).exclude(pk=job.pk)
+        members = self.jobs.in_workflow(job.workflow_id).exclude(pk=job.pk)
         by_name = len(job.wf_deps) <= MAX_NAME_LOOKUPS
         if by_name:
             members = members.filter(wf_name__in=job.wf_deps)
@@ -225,7 +281,7 @@ class JobFacts:
     @cached_property
     def exhausted_ancestor(self) -> Job | None:
         """The earliest job that shares its budget with this one and has exceeded it."""
-        ancestors = self._jobs.filter(pk__in=get_ancestors(self.job)).defer(
+        ancestors = self.jobs.filter(pk__in=get_ancestors(self.job)).defer(
             "input", "meta", "result", "errors"
         )
         return next(filter(is_over_budget, ancestors.order_by("pk")), None)
@@ -237,7 +293,7 @@ class JobFacts:
         return frozenset(self._steps.filter(wanted).values_list("name", flat=True))
 
     @property
-    def _jobs(self) -> Any:
+    def jobs(self) -> Any:
         return Job.objects.using(self.job._state.db)
 
     @property
@@ -249,12 +305,38 @@ class JobFacts:
         return Signal.objects.using(self.job._state.db).filter(scope=job_scope(self.job.pk))
 
 
+def _to_model(row: JobRow, *, has_steps: bool) -> Any:
+    """Return a row as ``JobFacts`` needs it. The journal's index may have an older version of the row, or none."""
+    jobs = stored_jobs()
+    names = [column.attname for column in Job._meta.concrete_fields]
+    values = [getattr(row, name) for name in names]
+    job: Any = Job.from_db(
+        jobs.db, names, [to_project_time(v) if isinstance(v, datetime) else v for v in values]
+    )
+    same_state = with_display_state(jobs.filter(pk=row.id, state=row.state))
+    job.display_state = same_state.values_list("display_state", flat=True).first() or row.state
+    job.has_steps = has_steps
+    job.is_erased = row.input == ERASED
+    job.is_continuation = get_first_id(row) != row.id
+    job.has_continued = has_continued(row)
+    return job
+
+
+def _is_unknown(job: Job, now: datetime) -> bool:
+    nodes = get_running_storage().list_nodes()
+    workers = (Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes)
+    serving = [worker for worker in workers if worker.status != "gone" and job.queue in worker.limits]
+    if not serving or any(worker.may_know(job.kind) for worker in serving):
+        return False
+    return job.queue not in find_elixir_queues()  # Elixir nodes send no heartbeats.
+
+
 def starts_with(prefixes: Sequence[str]) -> Q:
     """Return the condition for records whose name has one of the prefixes."""
     return reduce(or_, (Q(name__startswith=prefix) for prefix in prefixes))
 
 
-def is_over_budget(job: Job) -> bool:
+def is_over_budget(job: Job | JobRow) -> bool:
     return RunStatus(**{column.name: getattr(job, column.name) for column in fields(RunStatus)}).over_budget
 
 

@@ -17,16 +17,15 @@ from .style import Style
 
 def read_handled_error(job: Any) -> HandledError | None:
     """Return what a job's exception handler did. The records of earlier releases need the whole history."""
+    handled = find_handled_error(job, read_steps(job, name__in=(UNDONE, *CLEANED_UP)))
+    return handled if handled is None or handled.is_complete else find_handled_error(job, read_steps(job))
 
-    def read(**filters: Any) -> HandledError | None:
-        steps = Step.objects.using(job._state.db).filter(job_id=job.pk, **filters).order_by("seq")
-        rows = steps.values(*(field.name for field in fields(StepRow)))
-        return find_handled_error(
-            job, [StepRow(**{**row, "value": bytes(row["value"] or b"null")}) for row in rows]
-        )
 
-    handled = read(name__in=(UNDONE, *CLEANED_UP))
-    return handled if handled is None or handled.is_complete else read()
+def read_steps(job: Any, **filters: Any) -> list[StepRow]:
+    """Return a job's records from its model's database, which is readable while a journal has no owner."""
+    steps = Step.objects.using(job._state.db).filter(job_id=job.pk, **filters).order_by("seq")
+    rows = steps.values(*(field.name for field in fields(StepRow)))
+    return [StepRow(**{**row, "value": bytes(row["value"] or b"null")}) for row in rows]
 
 
 def explain(handled: HandledError, style: Style) -> str:
@@ -51,7 +50,12 @@ def explain(handled: HandledError, style: Style) -> str:
 
 def describe_retry_hint(style: Style) -> str:
     text = _(
-        "To keep retries, use {abort}, call a plain function in the handler, or give the failing step attempts with {option} or {setting}."
+        "To keep retries, mark a row as failed with {failure}, undo work with {undo}, call a plain function in the handler, or give the failing step attempts with {option} or {setting}."
     )
-    names = {"abort": "ctx.on_abort()", "option": "max_attempts", "setting": 'BELAY["STEP_DEFAULTS"]'}
+    names = {
+        "failure": "on_failure",
+        "undo": "@step(undo=...)",
+        "option": "max_attempts",
+        "setting": 'BELAY["STEP_DEFAULTS"]',
+    }
     return style.format(text, **{key: style.name(name) for key, name in names.items()})

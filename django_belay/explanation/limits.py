@@ -7,22 +7,20 @@ from datetime import datetime
 from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
-from django_belay._api.elixir import find_elixir_queues
 from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
-from django_belay.engine.liveness import get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
-from django_belay.problems.metrics import Worker
 from django_belay.problems.rates import is_exhausted, read_units_spent
 from django_belay.registry import registry
 
-from .facts import get_running_storage
+from .facts import JobFacts
 from .style import Style
 
 
-def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
+def describe_obstacle(facts: JobFacts, style: Style) -> str:
     """Return a sentence about the pause or limit that holds a job back, or an empty string."""
+    job, now = facts.job, facts.now
     is_due = job.state == "ready" if job.ready_at is None else job.ready_at <= now
     if not (job.state == "ready" or (job.state == "awaiting" and is_due)):
         return ""
@@ -30,7 +28,7 @@ def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
         info, name = queues.get(job.queue), style.name(job.queue)
         if info.is_paused:
             return _("The queue is paused, so no jobs will start.")
-        if _is_unknown(job, now):
+        if facts.is_unknown_kind:
             return style.format(_("No running worker of queue {queue} knows this kind of job."), queue=name)
         if is_due and _is_at_concurrency_limit(job, info.effective, now):
             return style.format(_("Queue {queue} has reached its concurrency limit."), queue=name)
@@ -46,15 +44,6 @@ def describe_obstacle(job: Job, now: datetime, style: Style) -> str:
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         pass
     return ""
-
-
-def _is_unknown(job: Job, now: datetime) -> bool:
-    nodes = get_running_storage().list_nodes()
-    workers = (Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes)
-    serving = [worker for worker in workers if worker.status != "gone" and job.queue in worker.limits]
-    if not serving or any(worker.may_know(job.kind) for worker in serving):
-        return False
-    return job.queue not in find_elixir_queues()  # Elixir nodes send no heartbeats.
 
 
 def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:

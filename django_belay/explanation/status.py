@@ -17,13 +17,13 @@ from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
 
-from . import handled_errors
 from .errors import MISMATCHES, get_last_error, has_error, is_backing_off
 from .facts import MAX_LISTED, JobFacts
 from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
 from .states import count_unfinished
 from .style import Style
+from .suggestions import advise
 from .timers import find_awaited_rate, find_timer
 from .times import format_elapsed, format_relative, is_infinite
 
@@ -37,7 +37,8 @@ class StatusSummary:
     def __init__(self, facts: JobFacts, style: Style) -> None:
         self.facts, self.style = facts, style
         self.job, self.now = facts.job, facts.now
-        self.obstacle = describe_obstacle(self.job, self.now, style)
+        self.advice = advise(facts, style)
+        self.obstacle = describe_obstacle(facts, style)
 
     def get_messages(self) -> list[str]:
         """Return the status messages, most important first."""
@@ -45,20 +46,7 @@ class StatusSummary:
             return [_("Unknown state. It may have been set by another SDK.")]
         sentences = list(getattr(self, f"_{self.job.state}")())
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
-        if self.facts.handled and self.job.state in ("failed", "cancelled"):
-            sentences += [
-                handled_errors.explain(self.facts.handled, self.style),
-                handled_errors.describe_retry_hint(self.style),
-            ]
-        elif self.facts.markers and self.job.state in ("failed", "cancelled"):
-            sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
-        elif has_error(self.job, *MISMATCHES):
-            sentences.append(
-                _(
-                    "If the code has changed, revert the change before the next attempt. "
-                    "A fork repeats the chosen step and every later one."
-                )
-            )
+        sentences += self.advice.sentences
         if self.job.is_erased:
             sentences.append(_("The payload was erased, so the job cannot run again."))
         return sentences

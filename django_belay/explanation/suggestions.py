@@ -1,42 +1,34 @@
-"""What an operator can do next about a job. The admin offers buttons, and ``belay_jobs show`` prints commands."""
+"""What an operator can do next about a job."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.contract.settlement import DOOMED
-from django_belay.models import Job
 from django_belay.records.fork import failed_steps
+from django_belay.records.reserved import CLEANUP
 from django_belay.records.shared_budget import shares_budget
 
-from .errors import MISMATCHES, get_last_error, has_error
+from .advice import Advice, Suggestion
 from .facts import JobFacts, is_over_budget
+from .recovery import Recovery
+from .style import Style
 from .timers import find_awaited_rate, would_wait_again
 
 
-class Suggestion(NamedTuple):
-    """Something to do, and the job to do it to.
-
-    ``name`` is that of an admin action, or ``open_children``, ``open_workflow`` or ``review_approval``.
-    """
-
-    name: str
-    job: Job
-
-
-def suggest(facts: JobFacts, is_allowed: Callable[[str], bool] = lambda name: True) -> list[Suggestion]:
-    """Return at most two suggestions, best first. ``is_allowed`` says whether the user may follow one."""
-    if (elsewhere := _look_elsewhere(facts)) and is_allowed(elsewhere.name):
-        return [elsewhere]
-
-    def is_offered(name: str) -> bool:
-        return is_allowed(name) and has_effect(facts, name)
-
-    return [Suggestion(name, facts.job) for name in _list_suited(facts, is_offered) if is_offered(name)]
+def advise(facts: JobFacts, style: Style) -> Advice:
+    """Return the advice about a job in any state."""
+    job, recovery = facts.job, Recovery(facts, style)
+    if job.state in Retry.states:
+        advice = recovery.advise()
+    else:
+        advice = recovery.for_code() or Advice([Suggestion(name, job) for name in _list_suited(facts)])
+        if job.state == "ready":
+            advice = recovery.check_kind(advice)
+    possible = [one for one in advice.suggestions if one.job is not job or has_effect(facts, one.name)]
+    return advice._replace(suggestions=possible)
 
 
 def has_effect(facts: JobFacts, action: str) -> bool:
@@ -54,6 +46,8 @@ def has_effect(facts: JobFacts, action: str) -> bool:
             return can_retry
         case "retry_force":
             return bool(facts.handled and facts.handled.can_force)
+        case "retry_compensated":
+            return facts.can_resume
         case "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
             return has_budget and (can_retry or (is_over_budget(job) and shares_budget(job)))
@@ -65,7 +59,9 @@ def has_effect(facts: JobFacts, action: str) -> bool:
                 facts.needs_approval or not (is_due or would_wait_again(job))
             )
         case "fork":
-            return bool(job.has_steps or failed_steps(job))
+            return not job.kind.startswith(CLEANUP) and bool(
+                job.has_steps or failed_steps(job) or facts.markers
+            )
         case "cancel":
             return job.state in Cancel.states
     return True
@@ -84,39 +80,17 @@ def suggest_limit(limit: int, spent: int) -> int:
     return max(limit, 2 * spent)
 
 
-def _look_elsewhere(facts: JobFacts) -> Suggestion | None:
-    """Return a suggestion if the job depends on an approval, on other jobs or on an ancestor's budget."""
-    job, error = facts.job, get_last_error(facts.job)
-    needs_children = job.state == "cancelled" or has_error(job, "ChildrenFailed", "JobFailed", "JobCancelled")
-    if needs_children and facts.children.counts.keys() & Retry.states:
-        return Suggestion("open_children", job)
-    if facts.needs_approval:
-        return Suggestion("review_approval", job)
-    if job.state == "cancelled" and job.workflow_id and error.get("reason") == DOOMED:
-        return Suggestion("open_workflow", job)
-    is_stopped = job.state == "failed" and error.get("error") == "budget_exceeded"
-    if is_stopped and not is_over_budget(job) and facts.exhausted_ancestor:
-        return Suggestion("retry_budget", facts.exhausted_ancestor)
-    return None
-
-
-def _list_suited(facts: JobFacts, is_offered: Callable[[str], bool]) -> Sequence[str]:
-    """Return the names of the actions that suit the job's state."""
+def _list_suited(facts: JobFacts) -> Sequence[str]:
+    """Return the names of the actions that suit the state of a job that has not stopped."""
     job = facts.job
     if facts.needs_approval:
-        return ()
-    if has_error(job, *MISMATCHES):
-        return ("retry", "run_now", "fork")
-    if job.state in Retry.states:
-        if facts.markers:
-            return ("retry_force", "fork") if is_offered("retry_force") else ("fork", "dismiss")
-        return ("retry_budget",) if is_over_budget(job) else ("retry", "dismiss")
+        return ("review_approval",)
     if job.state == "awaiting":
         if list_sendable_signals(facts):
             return ("signal", "cancel")
         return (
             ("cancel_tree",)
-            if CHILDREN_SIGNAL in facts.awaited and is_offered("cancel_tree")
+            if CHILDREN_SIGNAL in facts.awaited and has_effect(facts, "cancel_tree")
             else ("cancel",)
         )
     return {"ready": ("run_now", "cancel"), "paused": ("unfreeze", "cancel")}.get(job.state, ("cancel",))

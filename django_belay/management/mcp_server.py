@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 
 from django.contrib.auth import get_user_model
 from django.db import connections
-from django.utils import timezone
+from django.utils import timezone, translation
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
@@ -26,9 +26,14 @@ from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
+from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.failed_children import retry_with_children
+from django_belay.explanation.status import StatusSummary
+from django_belay.explanation.style import Style
 from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
+from django_belay.management.next_commands import list_commands
 from django_belay.parsing import parse_name
 from django_belay.problems import find_problems
 from django_belay.records.approval_record import is_raw_answer
@@ -162,7 +167,11 @@ class Tools:
         return output.dump({"jobs": list(jobs.values(*_SUMMARY_FIELDS)[:limit])})
 
     def get_job(self, job_id: JobId) -> str:
-        """Return a job and its last 50 steps. Payloads and errors are included if the user may view them."""
+        """Return a job and its last 50 steps. Payloads and errors are included if the user may view them.
+
+        advice says how to finish the job. With is_choice, ask the user which command applies. With needs_change, none
+        works until a change is deployed. Show the user what a fork repeats.
+        """
         handle, with_payloads = client.get(job_id), self._has_perm("view_job_payload")
         job = output.summarize_task(output.job_as_json(handle.job))
         if isinstance(job["errors"], list):
@@ -173,7 +182,8 @@ class Tools:
                 value = row.pop(name)
                 if with_payloads:
                     row[name] = _limit(value)
-        return output.dump({"job": job, "steps": steps})
+        facts = JobFacts.of_row(handle.job, has_steps=bool(steps), with_payloads=with_payloads)
+        return output.dump({"job": job, "steps": steps, "advice": _describe_advice(facts)})
 
     def get_workflow(self, workflow_id: str) -> str:
         """Return a workflow's job counts by state, and up to 200 members, those that did not succeed first."""
@@ -186,16 +196,28 @@ class Tools:
         counts = Counter(member["state"] for member in members)
         return output.dump({"counts": counts, "members": members[:MAX_ROWS]})
 
-    def retry_jobs(self, job_ids: JobIds, force: bool = False) -> str:
+    def retry_jobs(
+        self, job_ids: JobIds, force: bool = False, after_compensations: bool = False, children: bool = False
+    ) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept.
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
         force continues a job whose exception handler called a step. That step could be a refund, so ask the user first.
+        after_compensations continues a job whose on_abort() calls have run. Ask the user whether they undid nothing.
+        children first retries each job's failed and cancelled child jobs.
         """
         at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
-        results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(force=force), job_ids)))
+        action = Retry(force=force, after_compensations=after_compensations)
+        if children:
+            results = [result for pk in dict.fromkeys(job_ids) for result in retry_with_children(action, pk)]
+            job_ids += [result.job_id for result in results][:MAX_ROWS]
+        else:
+            results = failures.retry_now(action, job_ids)
+        results = list(map(failures.report_cancelled_again, results))
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
         message = "Retried with force through MCP." if force else "Retried through MCP."
+        if after_compensations:
+            message += " Its compensations undid nothing."
         return self._report(
             job_ids, results, message, at, cancelled_dependents=[row.id for row in dependents]
         )
@@ -257,6 +279,19 @@ class Tools:
         if job_ids:
             jobs = failures.stored_jobs().filter(pk__in=job_ids).only("kind")
             admin_log.add_entries(self._get_user().pk, jobs, message, at=at)
+
+
+def _describe_advice(facts: JobFacts) -> dict[str, Any]:
+    with translation.override("en"):
+        status = StatusSummary(facts, Style())
+        # A person must answer an approval request.
+        commands = () if facts.needs_approval else list_commands(status.advice, facts)
+        return {
+            "status": status.get_messages(),
+            "commands": [command._asdict() for command in commands],
+            "is_choice": status.advice.is_choice,
+            "needs_change": status.advice.needs_change,
+        }
 
 
 def _limit(value: Any) -> Any:

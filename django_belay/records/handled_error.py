@@ -16,8 +16,9 @@ from django_belay.records.step_history import read_value
 
 _MAX_LISTED: Final = 5
 RETRY_HINT: Final = (
-    "To keep automatic retries in future jobs, declare the handler's step with ctx.on_abort(), call a plain function "
-    "instead, or put the code that can fail in a step with more attempts (max_attempts or BELAY['STEP_DEFAULTS'])."
+    "To keep automatic retries in future jobs, mark a row as failed in an on_failure job, undo work with "
+    "@step(undo=...), call a plain function in the handler, or put the code that can fail in a step with more attempts "
+    "(max_attempts or BELAY['STEP_DEFAULTS'])."
 )
 
 

@@ -7,12 +7,20 @@ from datetime import timedelta
 from django_belay import Budget, approvals, job, step
 
 from . import building
+from .models import IndexVersion
 
 #: Less than a day, so that an unreviewed version expires before the next nightly build.
 APPROVAL_TIMEOUT = timedelta(hours=20)
 
 
-@job(queue="default", max_attempts=10, unique="build")
+@job(queue="default")
+def mark_failed(job_id: int) -> None:
+    """Mark the version that a failed job was building. This undoes nothing, so that job can still be retried."""
+    versions = IndexVersion.objects.filter(job_id=job_id, state=IndexVersion.State.BUILDING)
+    versions.update(state=IndexVersion.State.FAILED)
+
+
+@job(queue="default", max_attempts=10, unique="build", on_failure=mark_failed)
 def build_index(ctx, full: bool = False) -> dict:
     """Build a new index version and publish it once it is approved.
 

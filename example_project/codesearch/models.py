@@ -19,6 +19,7 @@ class IndexVersion(models.Model):
         PUBLISHED = "published", "published"
         DISCARDED = "discarded", "discarded"
         EXPIRED = "expired", "expired: nobody approved it"
+        FAILED = "failed", "build failed"
 
     state = models.CharField(max_length=20, choices=State.choices, default=State.BUILDING)
     job_id = models.BigIntegerField(unique=True)

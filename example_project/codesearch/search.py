@@ -31,6 +31,8 @@ class VersionStatus:
     def status(self) -> str:
         if self.version.is_unfinished and not self.has_active_job:
             return "build stopped"  # The job failed or was cancelled.
+        if self.version.state == IndexVersion.State.FAILED and self.has_active_job:
+            return "building again"
         return str(self.version.get_state_display())
 
     @property

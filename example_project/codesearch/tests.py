@@ -242,6 +242,19 @@ class PageTests(IndexTestCase):
         self.assertEqual(response.status_code, 403)
         self.assertEqual(len(self.drain()), 0)
 
+    def test_failed_build_is_marked_and_can_be_retried(self) -> None:
+        handle = build_index.using(max_attempts=1).enqueue()
+        with (
+            mock.patch.object(building, "store_totals", side_effect=OSError),
+            self.assertLogs("django_belay"),
+        ):
+            self.drain()
+        self.assertEqual(recent_versions()[0].status, "build failed")
+        handle.retry()
+        self.assertEqual(recent_versions()[0].status, "building again")
+        self.drain(raise_failures=True)
+        self.assertEqual(recent_versions()[0].status, "waiting for approval")
+
     def test_cancelled_build_cannot_be_approved(self) -> None:
         version = self.build()
         client.cancel(version.job_id, reason="no")

@@ -336,8 +336,8 @@ def test_confirmation_pages_escape_names(admin_client: Client) -> None:
         assert "&lt;script&gt;" in page
 
 
-def test_retry_of_undone_job_points_to_a_fork(admin_client: Client) -> None:
+def test_retry_of_undone_job_points_to_its_page(admin_client: Client) -> None:
     storage().put_step(
         job_id := make_failed_job(), NewStep(name=COMPENSATING, value=b"1"), now=timezone.now()
     )
-    assert f"undone: {job_id}. Fork it instead." in " ".join(run_action(admin_client, "retry", job_id))
+    assert f"undone: {job_id}. Its page shows how" in " ".join(run_action(admin_client, "retry", job_id))

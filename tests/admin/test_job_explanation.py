@@ -180,10 +180,13 @@ def test_race_of_signals_leads_with_a_signal(admin_client):
 def test_job_whose_children_were_cancelled_leads_to_them(admin_client):
     job_id = start(waiting, "child", max_attempts=1)
     client.get(job_id).cancel(tree=True)
-    assert buttons(admin_client, job_id)[0] == ["Open child jobs"]
+    assert buttons(admin_client, job_id)[0] == ["Retry with child jobs", "Open child jobs"]
     client.retry(job_id)
     drain()
-    assert (client.get_row(job_id).state, buttons(admin_client, job_id)[0]) == ("failed", ["Open child jobs"])
+    assert (client.get_row(job_id).state, buttons(admin_client, job_id)[0]) == (
+        "failed",
+        ["Retry with child jobs", "Open child jobs"],
+    )
 
 
 @pytest.mark.parametrize("is_known", [True, False])
@@ -325,7 +328,7 @@ def test_compensations(admin_client):
     drain()
     assert in_order(read(admin_client, job_id), "Cleanup job", "succeeded Completed compensations release ×2")
     leading, other = buttons(admin_client, job_id)
-    assert (leading, "Retry" in other) == (["Fork"], False)
+    assert (leading, "Retry" in other) == (["Continue after compensations", "Fork from reserve"], False)
     storage().prune_jobs({"succeeded": timedelta(0)}, now=timezone.now() + timedelta(days=1))
     assert "Compensations release ×2" in read(admin_client, job_id)
 
@@ -395,16 +398,13 @@ def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     job_id = start(changing)
     client.signal(job_id, "go", None)
     drain()
-    assert buttons(admin_client, job_id)[0] == ["Retry", "Fork"]
+    assert buttons(admin_client, job_id)[0] == []
     assert "revert the change before the next attempt" in read(admin_client, job_id)
     assert "The last step that finished" not in read(admin_client, job_id)
     page = act(admin_client, "fork", ids=[job_id])
     form = page.context["form"]
-    assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"
-    assert "the step that the error names" in form.fields["step"].help_text
-    form = act(admin_client, "fork", run=signed_state(page), step=form.initial["step"]).context["form"]
-    assert form.errors["step"] == ["This field is required."]
-    assert dict(form.fields["step"].choices)[form["step"].value()] == "---------"
+    assert (form.initial["step"], form.repeats) == ("release#1", ["step release#1", "wait for signal go"])
+    assert "code must change" in form.fields["step"].help_text
 
 
 @job(kind="explained.mapper", max_attempts=1)
@@ -416,7 +416,7 @@ def test_failed_children_are_folded_and_lead(admin_client):
     calls.clear()
     job_id = start(mapper)
     calls.clear()
-    assert buttons(admin_client, job_id)[0] == ["Open child jobs"]
+    assert buttons(admin_client, job_id)[0] == ["Retry with child jobs", "Open child jobs"]
     assert "Child job repair.research 1 failed 3 succeeded ×4" in read(admin_client, job_id)
 
 

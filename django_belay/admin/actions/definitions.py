@@ -230,6 +230,25 @@ _ALL: Final = (
         batch_size=100,
     ),
     Action(
+        name="retry_compensated",
+        label=_("Continue after compensations"),
+        permission=actions.Retry.permission,
+        effects=_effects(
+            actions.Retry.states, _("Runs again with at least one more attempt. Completed steps are kept.")
+        ),
+        title=ngettext_lazy("Retry %(count)s job", "Retry %(count)s jobs", "count"),
+        success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
+        # The confirmation page also names the calls of an exception handler.
+        perform=partial(repair.retry, force=True, after_compensations=True),
+        log_message=lambda params: gettext("Continued after its compensations."),
+        form=repair.RetryCompensatedForm,
+        note=_(
+            "Continue only if its compensations undid nothing. They run again if the job fails or is cancelled again."
+        ),
+        describe_impact=repair.describe_advice,
+        is_single=True,
+    ),
+    Action(
         name="retry_budget",
         label=_("Retry with a higher budget"),
         permission=actions.Retry.permission,

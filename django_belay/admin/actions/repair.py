@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import accumulate
 from typing import Any, Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from django import forms
 from django.http import Http404
-from django.utils.html import escape, format_html
+from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -31,17 +32,19 @@ from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
 from django_belay.contract.names import is_reserved
 from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
-from django_belay.explanation.errors import MISMATCHES, has_error
+from django_belay.explanation.advice import Advice
+from django_belay.explanation.facts import JobFacts, get_running_storage, is_over_budget
+from django_belay.explanation.failed_children import retry_with_children
 from django_belay.explanation.handled_errors import explain, read_handled_error
+from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.requests import find_prompts, label_step
-from django_belay.explanation.suggestions import suggest_limit
+from django_belay.explanation.suggestions import advise, suggest_limit
 from django_belay.explanation.timers import would_wait_again
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.compensations import get_step_name, list_compensations
 from django_belay.records.fork import cut_history, list_points
-from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import list_undone
@@ -53,8 +56,6 @@ from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
 
 #: Maximum number of workflows that the confirmation page searches for cancelled dependents.
 MAX_WORKFLOWS: Final = 20
-#: The value of the fork point's blank choice. The empty value stands for the end of the history.
-_UNCHOSEN: Final = "-"
 
 
 class RunNowForm(ActionForm):
@@ -62,14 +63,27 @@ class RunNowForm(ActionForm):
         return {"can_answer": can_answer(self.request)}
 
 
+def _read_advice(ids: Sequence[int]) -> Advice:
+    """Return the advice about the selected job, or none if there are several."""
+    if len(ids) == 1:
+        with suppress(BelayError):  # The job is gone, or the journal has no owner.
+            return advise(JobFacts.of_row(get_running_storage().get_job(ids[0]), with_payloads=False), HTML)
+    return Advice()
+
+
 class RetryForm(ActionForm):
-    """A form that offers to retry the jobs' cancelled dependents, if they have any."""
+    """A form that offers to retry the jobs' cancelled dependents and a single job's children, if there are any."""
 
     dependents = forms.BooleanField(label=_("Also retry dependents"), required=False, initial=True)
+    children = forms.BooleanField(
+        label=_("Also retry failed and cancelled child jobs"), required=False, initial=True
+    )
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
         selected = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS)
+        if not any(one.with_children for one in _read_advice(selected.ids).suggestions):
+            del self.fields["children"]
         workflow_ids = [] if selected.has_more else find_workflows(selected.ids)
         names = [
             sanitize(row.wf_name)
@@ -150,6 +164,16 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
         return data
 
 
+class RetryCompensatedForm(RetryBudgetForm):
+    """A form that asks for new limits only if the job has exceeded its budget."""
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        if not is_over_budget(self.job):
+            self.fields.pop("usd", None)
+            self.fields.pop("tokens", None)
+
+
 def _label_points(
     points: dict[str, int], steps: Sequence[StepRow], prompts: Mapping[str, str]
 ) -> dict[str, str]:
@@ -169,6 +193,8 @@ class ForkForm(_BudgetForm):
 
     Attributes:
         refusal: Why the user may not fork the job from any step, or an empty string.
+        repeats: The finished work that a fork from the selected step does again.
+        listed_step: That step, quoted. If the page submits another that repeats work, it is shown again.
     """
 
     step = forms.ChoiceField(label=_("Run again from"), required=False)
@@ -189,20 +215,19 @@ class ForkForm(_BudgetForm):
         steps = client.get_steps(self.job.id)
         points = {**list_points(self.job, steps), "": len(steps)}
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
+        advice = _read_advice([self.job.id])
+        advised = [one.point for one in advice.suggestions if one.point and not one.force]
+        if advised and not self.initial["step"]:
+            self.initial["step"] = advised[0]
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
         readable = steps if has_perm(self.request, "view_job_payload") else ()
         choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
-        handled = find_handled_error(self.job, steps)
         undone = list_undone(steps)
         if undone:
             self._start_afresh(points, undone)
-        elif self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps, handled)):
-            choices = {_UNCHOSEN: "---------", **choices}
-            self.initial["step"] = (
-                handled.fork_point if handled and handled.fork_point in points else _UNCHOSEN
-            )
-            self.fields["step"].help_text = advice
+        elif advice.sentences and not self.fields["step"].help_text:
+            self.fields["step"].help_text = HTML.join(" ", advice.sentences)
         elif list_compensations(steps) and not self.fields["step"].help_text:
             self.fields["step"].help_text = _(
                 "The two jobs share the compensations that were declared before this step. Each runs at most "
@@ -211,17 +236,32 @@ class ForkForm(_BudgetForm):
         if not undone:
             del self.fields["force"]
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
-        if self.job.budget_usd_micros is not None:
-            self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
-        self.initial["tokens"] = self.job.budget_tokens
+        usd, tokens = self.job.budget_usd_micros, self.job.budget_tokens
+        if is_over_budget(self.job):  # The same limits could stop the fork too.
+            usd = None if usd is None else suggest_limit(usd, self.job.spent_usd_micros)
+            tokens = None if tokens is None else suggest_limit(tokens, self.job.spent_tokens)
+        if usd is not None:
+            self.initial["usd"] = format_amount(to_dollars(usd))
+        self.initial["tokens"] = tokens
         for name in self.fields.keys() - {"step", "force"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
+        self._list_repeats(steps, self["step"].value() or "")
 
-    def clean_step(self) -> str:
-        if self.cleaned_data["step"] == _UNCHOSEN:
-            raise forms.ValidationError(self.fields["step"].error_messages["required"])
-        return str(self.cleaned_data["step"])
+    def _list_repeats(self, steps: Sequence[StepRow], point: str) -> None:
+        self.listed_step, self.repeats = quote(point), []
+        with suppress(InvalidInput):  # clean() reports it.
+            start, kept = cut_history(
+                self.job, steps, point or None, force=bool(point or self.data.get("force"))
+            )
+            repeats = list_repeats(steps, kept, with_payloads=has_perm(self.request, "view_job_payload"))
+            self.repeats = list(map(sanitize, repeats))
+            text = (
+                gettext("A fork from {name} repeats this work")
+                if start
+                else gettext("The fork repeats this work")
+            )
+            self.repeats_heading = text.format(name=sanitize(start or ""))
 
     def _start_afresh(self, points: dict[str, int], undone: Sequence[StepRow]) -> None:
         """Name the job's compensations, and preselect the point from which a fork reuses nothing."""
@@ -232,20 +272,6 @@ class ForkForm(_BudgetForm):
         self.fields["step"].help_text = format_html(text, names=format_name(names))
         if not self.initial["step"]:
             self.initial["step"] = min(points, key=points.__getitem__, default="")
-
-    def _advise(self, steps: Sequence[StepRow], handled: HandledError | None) -> str:
-        """Explain which step to choose, if a fork after the last recorded one would fail."""
-        if has_error(self.job, *MISMATCHES):
-            return gettext(
-                "The code no longer matches the recorded steps. Choose the step that the error names."
-            )
-        if handled:
-            return explain(handled, HTML)
-        try:
-            cut_history(self.job, steps, None)
-        except InvalidInput as error:
-            return escape(sanitize(str(error)))
-        return ""
 
     def _omit_decided(self, points: dict[str, int], undecided: int) -> dict[str, int]:
         """Return the points from which a fork reuses no approval's decision, and explain any omissions."""
@@ -280,6 +306,10 @@ class ForkForm(_BudgetForm):
                 )
             except BelayError as error:
                 raise forms.ValidationError(sanitize(str(error))) from error
+            if self.repeats and self.data.get("listed_step", self.listed_step) != self.listed_step:
+                raise forms.ValidationError(
+                    gettext("Check the work that a fork from this step repeats, and confirm again.")
+                )
         return data
 
 
@@ -300,9 +330,15 @@ def run_now(job_id: int, params: ActionParams) -> object:
     return client.reschedule(job_id, timedelta(0))
 
 
-def retry(ids: Sequence[int], params: ActionParams, *, force: bool = False) -> list[Controlled]:
-    """Retry the jobs and, if requested, the dependents that were cancelled because of them."""
-    results = retry_now(Retry.with_budget(_to_budget(params), force=force), ids)
+def retry(
+    ids: Sequence[int], params: ActionParams, *, force: bool = False, after_compensations: bool = False
+) -> list[Controlled]:
+    """Retry the jobs and, if requested, their children and the dependents that were cancelled because of them."""
+    action = Retry.with_budget(_to_budget(params), force=force, after_compensations=after_compensations)
+    if params.get("children"):
+        results = [result for job_id in ids for result in retry_with_children(action, job_id)]
+    else:
+        results = retry_now(action, ids)
     if params.get("dependents"):
         dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
         results += retry_now(Retry(), [row.id for row in dependents])
@@ -315,6 +351,10 @@ def describe_handler(jobs: JobListQuerySet) -> str:
     job = Job.objects.filter(pk=ids[0]).first() if len(ids) == 1 else None
     handled = read_handled_error(job) if job else None
     return explain(handled, HTML) if handled else ""
+
+
+def describe_advice(jobs: JobListQuerySet) -> str:
+    return HTML.join(" ", _read_advice(jobs.scan(IdRange(), 2).ids).sentences)
 
 
 def describe_retry(params: ActionParams) -> str:

@@ -54,8 +54,8 @@ _SKIP_MESSAGES = {
         "count",
     ),
     "undone": ngettext_lazy(
-        "%(count)s job was skipped because its work was undone: %(ids)s. Fork it instead.",
-        "%(count)s jobs were skipped because their work was undone: %(ids)s. Fork them instead.",
+        "%(count)s job was skipped because its work may have been undone: %(ids)s. Its page shows how to finish it.",
+        "%(count)s jobs were skipped because their work may have been undone: %(ids)s. Each job’s page shows how to finish it.",
         "count",
     ),
     "handled": ngettext_lazy(

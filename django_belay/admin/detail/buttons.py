@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import NamedTuple
+from urllib.parse import quote
 
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
@@ -11,21 +12,24 @@ from django.utils.translation import gettext as _
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.base import has_perm
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
 from django_belay.contract.names import is_reserved
+from django_belay.explanation.advice import Advice, Suggestion
 from django_belay.explanation.facts import JobFacts
-from django_belay.explanation.suggestions import Suggestion, has_effect, suggest
+from django_belay.explanation.suggestions import has_effect
 
 from .queries import HistoryPage
 
 
 class Button(NamedTuple):
-    """A button that starts an action on ``job_id``, or a link to ``url``."""
+    """A button that starts an action on ``job_id``, or a link to ``url``. ``step`` is a quoted fork point."""
 
     label: str
     action: str = ""
     job_id: int = 0
     url: str = ""
+    step: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +38,7 @@ class JobButtons:
 
     request: HttpRequest
     facts: JobFacts
+    advice: Advice
     history: HistoryPage
     latest_id: int | None
 
@@ -42,8 +47,10 @@ class JobButtons:
         job = self.facts.job
         if self.latest_id is not None:
             leading = [Button(_("Open latest continuation"), url=page_url("job_change", self.latest_id))]
+        elif self.advice.needs_change:
+            leading = []
         else:
-            leading = [self._to_button(one) for one in suggest(self.facts, self._is_allowed)]
+            leading = [self._to_button(one) for one in self.advice.suggestions if self._is_allowed(one.name)]
         omitted = {button.action for button in leading if button.job_id == job.pk}
         if any(button.action == "retry_budget" for button in leading):
             omitted.add("retry")  # The budget would stop the job again.
@@ -66,8 +73,15 @@ class JobButtons:
         return name not in ACTIONS or ACTIONS[name].is_allowed(self.request)
 
     def _to_button(self, suggestion: Suggestion) -> Button:
-        name, job = suggestion
+        name, job = suggestion.name, suggestion.job
         match name:
+            case "open_job":
+                return Button(_("Open job %(id)s") % {"id": job.pk}, url=page_url("job_change", job.pk))
+            case "retry" if suggestion.with_children:
+                return Button(_("Retry with child jobs"), name, job.pk)
+            case "fork" if suggestion.point:
+                label = _("Fork from {name}").format(name=sanitize(suggestion.point))
+                return Button(label, name, job.pk, step=quote(suggestion.point))
             case "open_children":
                 return Button(_("Open child jobs"), url=page_url("job_tree", job.pk))
             case "review_approval":

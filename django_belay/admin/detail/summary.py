@@ -115,8 +115,7 @@ def _describe_cleanup(facts: JobFacts, history: HistoryPage, urls: JobUrls) -> I
     job = facts.job
     abort, calls = Cancellation.latest(job.pk, job.errors), history.compensations
     done = None if COMPENSATING in facts.markers else 0  # Only the cleanup job knows how far it got.
-    cleanups = Job.objects.filter(unique_key__in=[abort.key, abort.abort_key]).only("state", "unique_key")
-    for one in with_display_state(cleanups) if job.is_finished else ():
+    for one in facts.cleanup_jobs:
         yield _("Cleanup job"), urls.job_link(one, str(one.pk))
         if one.unique_key == abort.abort_key:
             done = Step.objects.filter(job_id=one.pk).exclude(name__regex=r"^\$|/").count()

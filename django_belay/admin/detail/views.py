@@ -163,8 +163,9 @@ class JobDetailAdmin(JobListAdmin):
         timeline = Timeline(facts=facts, history=history, urls=urls, query=query)
         entries, pages = timeline.build()
         links, latest_id = _link_continuations(job, urls)
+        status = StatusSummary(facts, HTML)
         leading, other = JobButtons(
-            request=request, facts=facts, history=history, latest_id=latest_id
+            request=request, facts=facts, advice=status.advice, history=history, latest_id=latest_id
         ).build()
         error = facts.step_error or get_last_error(job)
         cause = get_cause(error, with_payloads=with_payloads) if error else None
@@ -173,7 +174,7 @@ class JobDetailAdmin(JobListAdmin):
             "job": job,
             "badge": job_badge(job),
             "state_label": get_label(job.display_state),
-            "status": StatusSummary(facts, HTML).get_messages(),
+            "status": status.get_messages(),
             "dependencies": [
                 urls.job_link(member, member.wf_name or member.kind) for member in facts.dependencies.pending
             ],
@@ -182,6 +183,7 @@ class JobDetailAdmin(JobListAdmin):
             "progress": progress,
             "divergences": [split_report(sanitize(text)) for text in read_divergences(job.divergences)],
             "leading_buttons": leading,
+            "is_choice": status.advice.is_choice,
             "other_buttons": other,
             "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,
             "summary": get_summary(facts, history, urls) + links,

@@ -12,12 +12,15 @@ from django.utils import translation
 from django_belay import bulk, client, failures
 from django_belay._api import control
 from django_belay._api.extension_jobs import format_attempts
+from django_belay._api.fork import prepare_fork
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
+from django_belay.explanation.failed_children import list_generations, retry_with_children
+from django_belay.explanation.repeats import list_repeats
 from django_belay.handles import JobHandle
 from django_belay.inspection.retrying import step_errors
 from django_belay.inspection.search import filter_terms, parse_terms
@@ -89,6 +92,7 @@ class Command(PrintingCommand):
             help="Keep steps although their compensations may have started. The fork never runs those.",
         )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
+        output.add_dry_run(fork_parser)
         output.add_format(fork_parser, jsonl=False)
         for name, action in SUBCOMMANDS.items():
             subparser = actions.add_parser(name, help=action.summary)
@@ -146,9 +150,21 @@ class Command(PrintingCommand):
                 self.stdout.write(line)
 
     def _fork(self, options: dict[str, Any]) -> None:
-        fork = client.fork(
-            options["id"], options["from_step"], budget=_parse_budget(options), force=options["force"]
+        job_id, point, budget = (
+            control.resolve_id(options["id"]),
+            options["from_step"],
+            _parse_budget(options),
         )
+        _, kept = prepare_fork(job_id, point, budget, force=options["force"])
+        with translation.override("en"):
+            repeats = list_repeats(client.get_steps(job_id), kept, with_payloads=True)
+        notice = f"The fork repeats this work: {'; '.join(repeats) or 'none'}."
+        if options["dry_run"]:
+            self.write(output.printable(notice), {"forked_from": options["id"], "repeats": repeats})
+            return
+        if repeats:
+            arguments.warn(self.stderr, notice)
+        fork = client.fork(job_id, point, budget=budget, force=options["force"])
         text = f"Forked job {options['id']} as job {fork.id}."
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 
@@ -158,6 +174,8 @@ class Command(PrintingCommand):
             raise CommandError("Specify either job IDs or filters, not both.")
         if not options["ids"] and not any(filters):
             raise CommandError("Specify job IDs, or filters such as --state failed --kind shop.send_receipt.")
+        if options.get("children") and not options["ids"]:
+            raise CommandError("--children requires job IDs.")
         action = _build_action(self.stderr, options)
         results = (
             _change_by_id(action, options) if options["ids"] else _change_by_filter(action, options, filters)
@@ -190,6 +208,14 @@ def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
             action="store_true",
             help="Also continue jobs whose exception handler called a step. Their earlier steps do not run again.",
         )
+        parser.add_argument(
+            "--after-compensations",
+            action="store_true",
+            help="Also continue jobs whose on_abort() calls have finished. Use it only if they undid nothing.",
+        )
+        parser.add_argument(
+            "--children", action="store_true", help="First retry the jobs' failed and cancelled child jobs."
+        )
     elif action is Reschedule:
         parser.add_argument(
             "--at",
@@ -217,7 +243,9 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
     """Return the subcommand's action, with the parameters from the flags of ``_add_parameters()``."""
     action = SUBCOMMANDS[options["action"]]
     if action is Retry:
-        return Retry.with_budget(_parse_budget(options), force=options["force"])
+        return Retry.with_budget(
+            _parse_budget(options), force=options["force"], after_compensations=options["after_compensations"]
+        )
     if action is Reschedule:
         return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
     if action is Move:
@@ -267,7 +295,13 @@ def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Resul
             if options["limit"] is not None and index >= options["limit"]:
                 yield _Result(job_id, "skipped", "over the --limit", handle.state)
             elif options["dry_run"]:
+                if options.get("children") and handle.state in action.states:
+                    wait_for_index()
+                    for child in chain(*reversed(list_generations(failures.stored_jobs(), handle.job.id))):
+                        yield _Result(child.pk, "would be done", None, child.state)
                 yield _preview(handle, action.states)
+            elif isinstance(action, Retry) and options["children"]:
+                yield from (_to_result(action, one) for one in retry_with_children(action, job_id))
             elif isinstance(result := control.apply(action, job_id), Deferred):
                 yield _Result(job_id, "done after commit", None, handle.state)  # In a caller's transaction.
             else:

@@ -77,7 +77,8 @@ class Controlled:
     @classmethod
     def undone(cls, job_id: int, state: State) -> Controlled:
         """Return the result for a job that cannot be retried because it has begun to undo its work."""
-        return cls(job_id=job_id, state=state, reason=f"{_REASONS['undone']}, so fork it instead")
+        reason = f'{_REASONS["undone"]}, or may have been. For the ways to finish it, run "belay_jobs show {job_id}"'
+        return cls(job_id=job_id, state=state, reason=reason)
 
 
 class ControlStorage(Protocol):

@@ -24,6 +24,7 @@ from django_belay.records.debounce import is_next
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
+from django_belay.records.resumption import without_marker
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
@@ -337,8 +338,9 @@ def _control_rows(
     allowed = [pk for pk in job_ids if pk not in results]
     for result in storage.control(action, allowed, now=now) if allowed else ():
         # The backends know only the names of a job's steps, and so give one reason for handlers and cleanups.
-        explained = _reject_handled(storage, result.job_id, force=False) if result.code == "undone" else None
-        results[result.job_id] = explained or result
+        results[result.job_id] = result
+        if isinstance(action, Retry) and result.code == "undone":
+            results[result.job_id] = _reject_handled(storage, result.job_id, action) or result
     return [results[pk] for pk in job_ids]
 
 
@@ -346,12 +348,12 @@ def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> 
     for pk in job_ids:
         rejection = _reject_unshared(storage, pk) if action.include_children else None
         if rejection is None and action.force:
-            rejection = _reject_handled(storage, pk, force=True)
+            rejection = _reject_handled(storage, pk, action)
         if rejection is not None:
             yield rejection
 
 
-def _reject_handled(storage: Storage, job_id: int, *, force: bool) -> Controlled | None:
+def _reject_handled(storage: Storage, job_id: int, action: Retry) -> Controlled | None:
     """Return a result that rejects the retry of a job whose exception handler made durable calls."""
     if storage.find_step(job_id, UNDONE) is None:
         return None
@@ -359,8 +361,9 @@ def _reject_handled(storage: Storage, job_id: int, *, force: bool) -> Controlled
         job = storage.get_job(job_id)
     except JobNotFound:
         return Controlled.missing(job_id)
-    handled = find_handled_error(job, storage.get_steps(job_id))
-    if handled is None or job.state not in Retry.states or (force and handled.can_force):
+    steps = storage.get_steps(job_id)
+    handled = find_handled_error(job, without_marker(steps) if action.after_compensations else steps)
+    if handled is None or job.state not in Retry.states or (action.force and handled.can_force):
         return None
     reason = f"{HANDLER_REASON} {handled.action}. {handled.advise(job_id)} {RETRY_HINT}"
     return Controlled(job_id=job_id, state=job.state, reason=reason)

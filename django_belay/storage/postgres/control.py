@@ -8,21 +8,22 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.job import Job, Step
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
-from django_belay.records import cancel_requests
-from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE
+from django_belay.records import cancel_requests, resumption
+from django_belay.records.cleanup import COMPENSATING, NEEDED, NOT_RESUMABLE
 from django_belay.records.compensations import DECLARED
 from django_belay.records.lines import must_rejoin
-from django_belay.records.reserved import FORCED, Place, Trait, select
+from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.lines import LineMixin
-from django_belay.storage.postgres.pins import PinMixin
+from django_belay.storage.postgres.pins import Pin, PinMixin
 from django_belay.storage.postgres.read import list_links
-from django_belay.storage.postgres.rows import json_text
+from django_belay.storage.postgres.rows import from_row, json_text
 from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 from django_belay.storage.postgres.waits import read_waits
@@ -101,14 +102,12 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             return [Controlled.missing(job_id) for job_id in ids]
         special = dict(_find_blocked(transaction, action, rows.values())) if isinstance(action, Retry) else {}
         intents = [_intent(transaction, action, row, now) for row in rows.values() if row.id not in special]
-        check = partial(_exclude_cleanups, force=action.force) if isinstance(action, Retry) else None
+        check = partial(_exclude_cleanups, action) if isinstance(action, Retry) else None
         applied = apply_transition(transaction, intents, check=check, poke=self.poke, now=now)
         if isinstance(action, Retry):
             transaction.run("reset_retried", {"ids": list(applied.changes)})
-            if action.force:
-                transaction.run(
-                    "rename_step", {"ids": list(applied.changes), "name": UNDONE, "prefix": FORCED}
-                )
+            for name, prefix in resumption.get_renames(action).items():
+                transaction.run("rename_step", {"ids": list(applied.changes), "name": name, "prefix": prefix})
         elif isinstance(action, Cancel):
             transaction.send("clear_retrying", {"ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
@@ -125,14 +124,15 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             return result
         job = {"job_id": result.job_id}
         stopped = [row[0] for row in transaction.run("find_budget_stopped", job)]
-        stopped = list(set(stopped) - _find_undone(transaction, stopped))
+        stopped = list(set(stopped) - _find_undone(transaction, stopped, Retry()))
         if not (result.done or stopped):
             return result
         transaction.run("set_budget", {**job, "usd_micros": action.usd_micros, "tokens": action.tokens})
         # Retrying a child job never finishes it, so its parent needs no lock. There may be thousands.
         rows = read_rows(transaction, stopped).values()
         intents = [replace(_intent(transaction, action, row, now), parent_id=None) for row in rows]
-        retried = apply_transition(transaction, intents, check=_exclude_cleanups, poke=self.poke, now=now)
+        check = partial(_exclude_cleanups, Retry())
+        retried = apply_transition(transaction, intents, check=check, poke=self.poke, now=now)
         transaction.run("reset_retried", {"ids": list(retried.changes)})
         return replace(result, reason=None)
 
@@ -188,25 +188,45 @@ def _find_blocked(
 ) -> Iterator[tuple[int, Controlled]]:
     """Yield the ID and result of each job that cannot be retried although its state allows it."""
     rows = [row for row in rows if row.state in Retry.states]
-    undone = _find_undone(transaction, [row.id for row in rows], force=action.force)
+    undone = _find_undone(transaction, [row.id for row in rows], action)
+    obstacles = dict(_find_obstacles(transaction, [row.id for row in rows], action))
     for row in rows:
         if row.id in undone:
             yield row.id, Controlled.undone(row.id, row.state)
+        elif row.id in obstacles:
+            yield row.id, Controlled(job_id=row.id, state=row.state, reason=obstacles[row.id])
         elif row.unique_mode == "incomplete" and row.unique_key is not None:
             holders = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
             if holders:
                 yield row.id, Controlled.blocked(row.id, row.state, holder_id=holders[0][0])
 
 
-def _find_undone(transaction: Transaction, ids: list[int], *, force: bool = False) -> set[int]:
-    params = {"ids": ids, "names": list(CLEANED_UP if force else NOT_RESUMABLE)}
+def _find_undone(transaction: Transaction, ids: list[int], action: Retry) -> set[int]:
+    params = {"ids": ids, "names": resumption.list_blocking(action)}
     return {row[0] for row in transaction.run("find_with_steps", params)} if ids else set()
 
 
-def _exclude_cleanups(transaction: Transaction, ids: list[int], *, force: bool = False) -> None:
+def _find_obstacles(transaction: Transaction, ids: list[int], action: Retry) -> Iterator[tuple[int, str]]:
+    """Yield the ID of each job that is to continue after its compensations but cannot, and the reason."""
+    if not action.after_compensations:
+        return
+
+    def get_state(key: str) -> str | None:
+        rows = transaction.run("find_by_unique_key", {"key": key})
+        return Job(*rows[0]).state if rows else None
+
+    for (job_id,) in transaction.run("find_with_steps", {"ids": ids, "names": [COMPENSATING]}):
+        steps = [from_row(Step, row) for row in transaction.run("get_steps", Pin(job_id, None).params)]
+        reason = resumption.find_obstacle(steps, get_state)
+        if reason:
+            yield job_id, reason
+
+
+def _exclude_cleanups(action: Retry, transaction: Transaction, ids: list[int]) -> None:
     """Keep the cleanups of jobs from starting until their retry commits. Start over if one has just started."""
     locked = transaction.run("lock_with_steps", {"ids": ids, "names": [NEEDED, DECLARED, *NOT_RESUMABLE]})
-    if _find_undone(transaction, [row[0] for row in locked], force=force):
+    ids = [row[0] for row in locked]
+    if _find_undone(transaction, ids, action) or any(_find_obstacles(transaction, ids, action)):
         raise Contended("A job began to undo its work before it could be locked. Retry the operation.")
 
 

@@ -49,7 +49,7 @@ def test_messages_name_the_step_and_the_cures(fail):
     with pytest.raises(InvalidInput) as fork:
         handle.fork()
     for text in (handle.job.errors[-1]["traceback"], handle.retry().reason, str(fork.value)):
-        assert re.search(r"(?s)'do#2'.*force=True.*on_abort.*plain function.*STEP_DEFAULTS", text)
+        assert re.search(r"(?s)'do#2'.*force=True.*on_failure.*undo=.*plain function.*STEP_DEFAULTS", text)
         assert not re.search("undone|undid", text)
     assert handle.retry().code == "undone"
 
@@ -134,4 +134,4 @@ def test_refund_is_named_although_another_step_precedes_it():
 
 def test_compensated_job_cannot_be_forced(fail):
     handle = fail(lambda ctx: [ctx.on_abort(do, "refund"), deliver()])
-    assert handle.retry(force=True).reason == "its work was undone, so fork it instead"
+    assert handle.retry(force=True).reason.startswith("its work was undone")

@@ -242,9 +242,9 @@ def test_forced_retry() -> None:
     assert client.get(job_id).state == "ready"
 
 
-def test_every_retry_of_an_undone_job_points_to_a_fork(capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_retry_of_an_undone_job_points_to_the_advice(capsys: pytest.CaptureFixture[str]) -> None:
     create_user("view_job", "retry_job")
-    flow, reason = Workflow("order"), "its work was undone, so fork it instead"
+    flow = Workflow("order")
     flow.add("first", jobs.echo, 1)
     workflow, job_id = flow.enqueue(), run(Failed(error=ERROR)).id
     storage().put_step(job_id, NewStep(name=COMPENSATING, value=b"1"), now=timezone.now())
@@ -253,8 +253,14 @@ def test_every_retry_of_an_undone_job_points_to_a_fork(capsys: pytest.CaptureFix
         client.retry(job_id, budget=Budget(tokens=9)),
         *workflow.retry_failed(),
     ]
+    reason = (
+        f'its work was undone, or may have been. For the ways to finish it, run "belay_jobs show {job_id}"'
+    )
     assert [result.reason for result in results] == [reason] * 3
     assert call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"] == reason
     with suppress(CommandError):
         call_command("belay_jobs", "retry", job_id)
     assert reason in "".join(capsys.readouterr())
+    [onward, _fork] = call("get_job", job_id=job_id)["advice"]["commands"]
+    assert onward["command"] == f"python manage.py belay_jobs retry {job_id} --after-compensations"
+    assert call("retry_jobs", job_ids=[job_id], after_compensations=True, children=True)["jobs"][0]["done"]

@@ -95,7 +95,7 @@ def test_failed_job_is_explained_before_its_data():
         ("signal", {}, "Waiting for signal it's paid with no timeout."),
         ("approval", {}, "Waiting for approval “Ship order 7?” with no timeout."),
         ("none", {"budget": Budget(usd="0.70")}, "$0.80 of $0.70"),
-        ("compensate", {}, "can be forked but not retried"),
+        ("compensate", {}, "When it stopped, it ran work."),
     ],
 )
 def test_first_command_lets_the_work_finish(case, options, reason):
@@ -117,5 +117,5 @@ def test_sleep_cannot_be_skipped():
 
 def test_parent_leads_to_its_failed_child():
     job_id = start("child")
-    [[name, *arguments]] = list_commands(show(job_id))
+    [_retry, [name, *arguments]] = list_commands(show(job_id))
     assert re.search(f"Parent +{job_id}.*cannot send", command(name, *arguments), re.S)

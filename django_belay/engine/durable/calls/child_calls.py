@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import forced, path_checks
@@ -84,14 +85,14 @@ class ChildCall:
                     CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
                 )
             if read_value(record)["input"] not in digests:
-                raise calls.replace_stop(
-                    StepMismatch(
-                        f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
-                        "Compute changing values, such as the time or a query's results, in a step. If the code has "
-                        "changed, revert the change or guard it with patched(). "
-                        f"To repeat the job's work from {name!r} instead, fork it from there."
-                    )
+                error = StepMismatch(
+                    f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
+                    "Compute changing values, such as the time or a query's results, in a step. If the code has "
+                    "changed, revert the change or guard it with patched(). "
+                    f"To repeat the job's work from {name!r} instead, fork it from there."
                 )
+                note_mismatch(error, SPAWN + name, SPAWN + name)
+                raise calls.replace_stop(error)
         ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
 
     def create_wait(self) -> ChildrenWait:

@@ -23,6 +23,7 @@ from functools import cached_property, partial
 from typing import Any, NoReturn
 
 from django_belay.contract import envelope
+from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
@@ -470,12 +471,13 @@ class StepCall:
     def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
-        raise self._calls.request_stop(
-            StepMismatch(
-                f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
-                f"To repeat the job's work from {origin} instead, fork it from there."
-            )
+        error = StepMismatch(
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
+            f"To repeat the job's work from {origin} instead, fork it from there."
         )
+        if recorded:
+            note_mismatch(error, recorded.call, self._name)
+        raise self._calls.request_stop(error)
 
     def _is_recorded(self) -> bool:
         self._steps.forget_if_rolled_back(self._name)

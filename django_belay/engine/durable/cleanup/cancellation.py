@@ -161,7 +161,7 @@ class Cleanup:
         if not records.keys().isdisjoint(CLEANED_UP):
             raise Fail(
                 "The job ran its cleanup, so it cannot continue. "
-                "Fork it from the first step that the cleanup undid."
+                f'For the ways to finish it, run "belay_jobs show {self.job.id}".'
             )
         if UNDONE in records:
             handled = find_handled_error(self.job, list(records.values()))

@@ -80,9 +80,9 @@ def call_released_operations(
 ) -> list[Controlled] | None:
     """Apply an action with the operations that a released journal owner knows, or return ``None``."""
     match action:
-        case Retry(usd_micros=None, tokens=None, force=False):
+        case Retry(usd_micros=None, tokens=None, force=False, after_compensations=False):
             return storage.retry_many(job_ids, now=now)
-        case Retry(usd_micros=usd, tokens=tokens, force=False):
+        case Retry(usd_micros=usd, tokens=tokens, force=False, after_compensations=False):
             return [storage.retry_with_budget(pk, usd_micros=usd, tokens=tokens, now=now) for pk in job_ids]
         case Cancel(reason=reason, tree=False, interrupt=False):
             return storage.cancel_many(job_ids, reason=reason, now=now)

@@ -23,15 +23,13 @@ from django_belay.contract.actions import (
 from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
-from django_belay.records import cancel_requests
-from django_belay.records.cleanup import CLEANED_UP, NOT_RESUMABLE, UNDONE
+from django_belay.records import cancel_requests, resumption
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import (
     ERASED_MARKER,
     FIRST_KEY,
-    FORCED,
     FORCED_TIMEOUT,
     PREVIOUS_KEY,
     RESCHEDULED,
@@ -47,7 +45,7 @@ from .inboxes import erase_messages, list_links
 from .operations import Operations
 from .row import Row, check_numbers, row_to_job, unpack
 from .signals import delete_signal
-from .steps import to_run_status
+from .steps import to_run_status, to_step
 from .transaction import Transaction
 
 
@@ -88,8 +86,10 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
-        elif isinstance(action, Retry) and _is_undone(txn, job_id, force=action.force):
+        elif isinstance(action, Retry) and _is_undone(txn, job_id, action):
             results[job_id] = Controlled.undone(job_id, row["state"])
+        elif isinstance(action, Retry) and (reason := _find_obstacle(txn, job_id, action)):
+            results[job_id] = Controlled(job_id=job_id, state=row["state"], reason=reason)
         elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
         elif isinstance(action, Cancel) and row["state"] == "running" and txn.memory.profile != "strict":
@@ -163,13 +163,26 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         updated = txn.edit(row)
         updated["cancel_requested"] = False
         updated["max_attempts"] = max(updated["max_attempts"], min(updated["attempt"], 2**31 - 2) + 1)
-        for key, step in txn.memory.list_steps(row["id"]) if action.force else ():
-            if step["name"] == UNDONE:
-                txn.put("steps", key, {**step, "name": f"{FORCED}{step['seq']}"})
+        renames = resumption.get_renames(action)
+        for key, step in txn.memory.list_steps(row["id"]) if renames else ():
+            if step["name"] in renames:
+                txn.put("steps", key, {**step, "name": f"{renames[step['name']]}{step['seq']}"})
 
 
-def _is_undone(txn: Transaction, job_id: int, *, force: bool = False) -> bool:
-    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(CLEANED_UP if force else NOT_RESUMABLE)
+def _is_undone(txn: Transaction, job_id: int, action: Retry) -> bool:
+    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(resumption.list_blocking(action))
+
+
+def _find_obstacle(txn: Transaction, job_id: int, action: Retry) -> str | None:
+    if not action.after_compensations:
+        return None
+
+    def get_state(key: str) -> str | None:
+        pk = txn.indexes.find_retained_key(key)
+        return txn.get_state(pk) if pk else None
+
+    steps = (to_step(row) for _, row in txn.memory.list_steps(job_id))
+    return resumption.find_obstacle(sorted(steps, key=lambda step: step.seq), get_state)
 
 
 def _take_key(txn: Transaction, row: Row) -> int | None:
@@ -187,7 +200,11 @@ def _set_budget(txn: Transaction, action: Retry, result: Controlled) -> Controll
     """Set a job's new limits after its retry, and retry the descendants that its budget stopped."""
     row = txn.get(result.job_id)
     descendants = txn.indexes.list_descendants(row["id"]) if shares_budget(row_to_job(row)) else []
-    failed = (txn.get(pk) for pk in descendants if txn.get_state(pk) == "failed" and not _is_undone(txn, pk))
+    failed = (
+        txn.get(pk)
+        for pk in descendants
+        if txn.get_state(pk) == "failed" and not _is_undone(txn, pk, Retry())
+    )
     stopped = [child for child in failed if is_stopped_by_ancestor(to_run_status(child), child["errors"])]
     if not (result.done or stopped):
         return result

@@ -33,7 +33,7 @@ ENCODED_FIELDS: Final = {
     "Freeze": "",
     "Move": "queue priority",
     "Reschedule": "ready_at",
-    "Retry": "usd_micros tokens include_children + force",
+    "Retry": "usd_micros tokens include_children + force after_compensations",
     "Unfreeze": "",
     "NewJob": (
         "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name "

@@ -31,7 +31,7 @@ class StepOperations(Operations):
 
     @locked
     def get_steps(self, txn: Transaction, job_id: int) -> list[Step]:
-        steps = (_to_step(row) for _, row in txn.memory.list_steps(job_id))
+        steps = (to_step(row) for _, row in txn.memory.list_steps(job_id))
         return sorted(steps, key=lambda step: step.seq)
 
     @locked
@@ -144,10 +144,10 @@ def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
 def _find_step(txn: Transaction, job_id: int, name: str) -> Step | None:
     key = txn.memory.get_step_keys(job_id).get(name)
     row = None if key is None else txn.table_row("steps", key)
-    return None if row is None else _to_step(row)
+    return None if row is None else to_step(row)
 
 
-def _to_step(row: dict[str, Any]) -> Step:
+def to_step(row: dict[str, Any]) -> Step:
     return Step(
         job_id=row["job_id"],
         seq=row["seq"],

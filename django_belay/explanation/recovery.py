@@ -1,0 +1,342 @@
+"""Decide how a failed or cancelled job can be finished. An action comes first only if it can work."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from django.utils.translation import gettext as _
+
+from django_belay.contract.actions import Retry
+from django_belay.contract.error_entry import MISMATCH
+from django_belay.contract.job import Step as StepRow
+from django_belay.contract.settlement import DOOMED
+from django_belay.exceptions import InvalidInput
+from django_belay.failures import ERROR_CODES
+from django_belay.models import Step
+from django_belay.records import cleanup, resumption
+from django_belay.records.compensations import get_step_name
+from django_belay.records.erasure import ERASED
+from django_belay.records.fork import cut_history, failed_steps, list_points
+from django_belay.records.handled_error import find_handled_error
+from django_belay.records.messages import get_first_id
+from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN
+from django_belay.records.shared_compensations import list_owned
+from django_belay.records.step_history import read_header, unwrap
+
+from . import handled_errors
+from .advice import Advice, Suggestion
+from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
+from .facts import MAX_LISTED, JobFacts, is_over_budget
+from .failed_children import read_failed_ids
+from .style import Style
+from .values import decode
+
+_CHILD_ERRORS: Final = ("ChildrenFailed", "JobFailed", "JobCancelled", "BudgetExceeded")
+
+
+class Recovery:
+    """A builder for the advice about a stopped job. Each ``_for_*`` method handles one obstacle to a plain retry."""
+
+    def __init__(self, facts: JobFacts, style: Style) -> None:
+        self.facts, self.style, self.job = facts, style, facts.job
+        self.error = get_last_error(facts.job)
+
+    def advise(self) -> Advice:
+        dismiss = Suggestion("dismiss", self.job)
+        if self.job.is_erased:
+            return Advice([dismiss])
+        advice = (
+            self._for_other_job()
+            or self._for_cleanup()
+            or self._for_handler()
+            or self.for_code()
+            or self._for_budget()
+            or self._for_children()
+            or self._for_caught_failure()
+            or Advice([self._retry(), dismiss])
+        )
+        return self._for_held_key(advice) or self._for_busy_children(advice) or self.check_kind(advice)
+
+    def for_code(self) -> Advice | None:
+        """Advise on an error that every attempt repeats. The job may still have attempts left."""
+        if not needs_code_change(self.job):
+            return None
+        again = self._retry() if self.job.state in Retry.states else Suggestion("run_now", self.job)
+        if not has_error(self.job, *MISMATCHES):
+            return Advice([again], [self._describe_change()], needs_change=True)
+
+        again = again._replace(condition="If you have reverted a change to the code")
+        recorded, called = self.error.get(MISMATCH) or (None, None)
+        fork = self._fork(recorded)
+        # Code that takes another branch could skip work in a fork too. After a wait, the fork is itself replayed.
+        has_same_call = recorded is not None and recorded == called == fork.point
+        if has_same_call and self.job.state in Retry.states and not self._waits_again(fork):
+            text = _(
+                "A retry fails in the same way, unless you revert a change to the code. A fork from {name} uses the "
+                "new arguments, so check that they cover all the remaining work."
+            )
+            return Advice([fork, again], [self._format(text, str(fork.point))])
+        fork = fork._replace(condition="If you have fixed the code")
+        return Advice([again, fork], [self._describe_change()], needs_change=True)
+
+    def check_kind(self, advice: Advice) -> Advice:
+        """Put a deployment before the advice, if no worker can run the job."""
+        if not self.facts.is_unknown_kind:
+            return advice
+        text = _("It cannot run until a worker of its queue has its code.")
+        return advice._replace(sentences=[*advice.sentences, text], needs_change=True)
+
+    def _describe_change(self) -> str:
+        if has_error(self.job, *MISMATCHES):
+            return _(
+                "Its code must change. If a deployment caused the error, revert the change before the next attempt. "
+                "Otherwise fix the code as the error says, and fork the job."
+            )
+        if has_error(self.job, "InvalidInput"):
+            return _(
+                "A retry or a fork has the same input, so its code must change to accept it. "
+                "Otherwise enqueue a new job."
+            )
+        return _("Its code or settings must change, because every attempt raises this error.")
+
+    def _for_other_job(self) -> Advice | None:
+        job = self.job
+        if job.state == "cancelled" and job.workflow_id and self.error.get("reason") == DOOMED:
+            return Advice([Suggestion("open_workflow", job)])
+        abort = cleanup.Cancellation.handled_by(job.kind, job.unique_key)
+        if abort is None:
+            return None
+        original = self.facts.jobs.filter(pk=abort.job_id).only("state").first()
+        is_interrupted = not cleanup.is_compensating(job) and self._have_steps(
+            [abort.job_id], [cleanup.INTERRUPTED]
+        )
+        if original is None or original.state not in Retry.states or is_interrupted:
+            return Advice([Suggestion("dismiss", job)], [_("This cleanup cannot run again.")])
+        return None
+
+    def _for_cleanup(self) -> Advice | None:
+        if self.facts.markers.isdisjoint(cleanup.CLEANED_UP):
+            return None
+        for other in self.facts.cleanup_jobs:
+            if other.state in Retry.states:
+                text = _(
+                    "Its cleanup job {name} did not succeed, so its work may be partly undone. Finish that job first."
+                )
+            elif other.state != "succeeded":
+                text = _(
+                    "Its cleanup job {name} has not finished. Wait for it before you continue or fork this job."
+                )
+            else:
+                continue
+            return Advice([Suggestion("open_job", other)], [self._format(text, str(other.pk))])
+
+        if self.facts.can_resume and not has_error(self.job, *MISMATCHES):
+            advice = self._offer_both_ways()
+        else:
+            text = _("Its work may have been undone, so it can be forked but not retried.")
+            advice = Advice([self._fork(), Suggestion("dismiss", self.job)], [text])
+        if has_error(self.job, *MISMATCHES):
+            change = _("Its code must change first, unless a deployment caused the error.")
+        elif needs_code_change(self.job):
+            change = self._describe_change()
+        else:
+            return advice
+        return advice._replace(sentences=[*advice.sentences, change], needs_change=True)
+
+    def _offer_both_ways(self) -> Advice:
+        """Advise on a job whose ``ctx.on_abort()`` calls have run, which may or may not have undone anything."""
+        steps = self.facts.history
+        calls = [get_step_name(step.name) for step in list_owned(steps)]
+        handled = find_handled_error(self.job, resumption.without_marker(steps))
+        calls = list(dict.fromkeys([*(handled.calls if handled else ()), *calls]))
+        names = ", ".join(calls[:MAX_LISTED]) + (", …" if len(calls) > MAX_LISTED else "")
+        if handled and not handled.can_force:
+            onward = self._fork(handled.fork_point, force=True)
+        elif point := self._find_lost_spawn() or (None if handled else self._find_caught_failure()):
+            onward = self._fork(point, force=True)
+        else:
+            onward = self._retry("retry_compensated", force=bool(handled))
+        text = _(
+            "When it stopped, it ran {name}. If that undid nothing, continue the job with its finished steps. "
+            "If it undid any of them, fork the job from the beginning."
+        )
+        return self._choose(onward, names, self._format(text, names))
+
+    def _for_handler(self) -> Advice | None:
+        handled = self.facts.handled
+        if handled is None:
+            return None
+        onward = (
+            self._retry("retry_force", force=True) if handled.can_force else self._fork(handled.fork_point)
+        )
+        sentences = (
+            handled_errors.explain(handled, self.style),
+            handled_errors.describe_retry_hint(self.style),
+        )
+        advice = self._choose(onward, handled.list_calls() or "its exception handler", *sentences)
+        if needs_code_change(self.job):
+            return advice._replace(sentences=[*sentences, self._describe_change()], needs_change=True)
+        return advice
+
+    def _choose(self, onward: Suggestion, calls: str, *sentences: str) -> Advice:
+        """Offer to go on and to start again, unless they are the same."""
+        afresh = self._fork()
+        if onward._replace(force=False) == afresh:
+            return Advice([afresh, Suggestion("dismiss", self.job)], sentences)
+        both = [
+            onward._replace(condition=f"If {calls} undid nothing"),
+            afresh._replace(condition=f"If {calls} undid earlier work"),
+        ]
+        return Advice(both, sentences, is_choice=True)
+
+    def _for_budget(self) -> Advice | None:
+        if is_over_budget(self.job):
+            return Advice([Suggestion("retry_budget", self.job)])
+        if self.error.get("error") == "budget_exceeded" and self.facts.exhausted_ancestor:
+            return Advice([Suggestion("retry_budget", self.facts.exhausted_ancestor)])
+        return None
+
+    def _for_children(self) -> Advice | None:
+        inspect = [Suggestion("open_children", self.job)] if self.facts.failed_descendants else []
+        spawn = self._find_lost_spawn()
+        if spawn:
+            text = _(
+                "A retry alone cannot get the results of its child jobs. Finish them first if that is possible, "
+                "or fork this job from {name} to start new ones."
+            )
+            return Advice([*inspect, self._fork(spawn)], [self._format(text, spawn)])
+        retry = self._retry()
+        if not retry.with_children:
+            return None
+        text = _("Some of its child jobs did not succeed. Retry them with it.")
+        return Advice([retry, *inspect], [text])
+
+    def _find_lost_spawn(self) -> str | None:
+        """Return the first spawn whose results the job needs, but cannot get by a plain retry of its children."""
+        if has_error(self.job, "ChildrenGone", "PayloadErased"):
+            spawns = (step.name for step in self.facts.history if step.name.startswith(SPAWN))
+            return next(spawns, None)
+        if not self._needs_children():
+            return None
+        if self.facts.failed_descendants:
+            ids = {get_first_id(child) for child in self.facts.failed_descendants}
+            return None if self._can_retry_children() else self._find_spawn(ids)
+        if not has_error(self.job, *_CHILD_ERRORS):
+            return None
+        # A fork has only copies of the outcomes of its original's children.
+        copies = (decode(step.value) for step in self.facts.history if step.name.startswith(CHILD))
+        failed = {copy["job_id"] for copy in copies if copy["state"] != "succeeded"}
+        for step in self.facts.history:
+            if step.name.startswith(CHILD_FAILURES):
+                failed.difference_update(read_failed_ids(step.value))
+        return self._find_spawn(failed)
+
+    def _needs_children(self) -> bool:
+        """Return whether the job may have stopped because of its children. It may have wrapped their error."""
+        return has_error(self.job, *_CHILD_ERRORS) or not failed_steps(self.job)
+
+    def _can_retry_children(self) -> bool:
+        jobs = self.facts.failed_descendants
+        if any(needs_code_change(job) or is_over_budget(job) for job in jobs):
+            return False
+        ids = [job.pk for job in jobs]
+        is_erased = self.facts.jobs.filter(pk__in=ids, input=ERASED).exists()
+        return not (is_erased or self._have_steps(ids, cleanup.NOT_RESUMABLE))
+
+    def _have_steps(self, ids: Collection[int], names: Collection[str]) -> bool:
+        return Step.objects.using(self.job._state.db).filter(job_id__in=ids, name__in=names).exists()
+
+    def _find_spawn(self, child_ids: set[int]) -> str | None:
+        for step in self.facts.history:
+            ids = decode(step.value) if step.name.startswith(SPAWN) else None
+            if isinstance(ids, list) and not child_ids.isdisjoint(ids):
+                return step.name
+        return None
+
+    def _for_caught_failure(self) -> Advice | None:
+        point = self._find_caught_failure()
+        if point is None:
+            return None
+        text = _(
+            "It continued after {name} failed, so a retry gets the same failure. If that caused this error, fork "
+            "the job from there. Otherwise retry it."
+        )
+        fork, sentences = self._fork(point), [self._format(text, point)]
+        if point in failed_steps(self.job):
+            return Advice([fork], sentences)
+        both = [
+            fork._replace(condition=f"If the failure of {point} caused this error"),
+            self._retry()._replace(condition="If the error has another cause"),
+        ]
+        return Advice(both, sentences, is_choice=True)
+
+    def _find_caught_failure(self) -> str | None:
+        """Return the first call whose recorded failure may have led to the job's error."""
+        if self.job.state != "failed" or self.error.get("error") in ERROR_CODES:
+            return None
+        is_childs_error = has_error(self.job, *_CHILD_ERRORS) and self.facts.children.total
+        if is_childs_error or not self.facts.has_caught_failures:
+            return None
+        recorded = {step.name for step in self.facts.history}
+        raised_in = failed_steps(self.job)
+        for name in raised_in:
+            if FAILED + name in recorded:
+                return name
+        for step in self.facts.history:
+            header = read_header(step) if step.name.startswith((FAILED, CHILD_FAILURES)) else None
+            if header is None or [name for name in header.parents if FAILED + name != step.name] != raised_in:
+                continue  # The function that raised the error did not see this failure.
+            if step.name.startswith(CHILD_FAILURES):
+                return self._find_spawn(set(read_failed_ids(step.value)))
+            match unwrap(decode(step.value)):
+                case {"error": _}:  # Otherwise the job cancelled the call.
+                    return step.name.removeprefix(FAILED)
+        return None
+
+    def _for_held_key(self, advice: Advice) -> Advice | None:
+        job, first = self.job, advice.suggestions[0]
+        if not (first.name.startswith("retry") and job.unique_mode == "incomplete" and job.unique_key):
+            return None
+        holders = self.facts.jobs.incomplete().filter(unique_key=job.unique_key, unique_mode="incomplete")
+        holder = holders.exclude(pk=job.pk).only("state").first()
+        if holder is None:
+            return None
+        text = _("It cannot be retried while job {name} has its unique key.")
+        suggestions = [Suggestion("open_job", holder), Suggestion("dismiss", job)]
+        return Advice(suggestions, [self._format(text, str(holder.pk))])
+
+    def _for_busy_children(self, advice: Advice) -> Advice | None:
+        first = advice.suggestions[0]
+        if first.name != "fork" or not self.facts.children.pending:
+            return None
+        unfinished = self.facts.jobs.children_of(self.job.pk).incomplete().only("meta")[:MAX_LISTED]
+        spawn = self._find_spawn(set(map(get_first_id, unfinished)))
+        if spawn not in {step.name for step in self._list_kept(first)}:
+            return None
+        text = _("Its child jobs must finish before it can be forked.")
+        return Advice([Suggestion("open_children", self.job)], [*advice.sentences, text])
+
+    def _retry(self, name: str = "retry", *, force: bool = False) -> Suggestion:
+        with_children = self._needs_children() and bool(self.facts.failed_descendants)
+        return Suggestion(name, self.job, force=force, with_children=with_children)
+
+    def _fork(self, point: str | None = None, *, force: bool = False) -> Suggestion:
+        """Return a fork from a point or, if the history has no such point, from the beginning."""
+        points = list_points(self.job, self.facts.history)
+        if point not in points:
+            point = min(points, key=points.__getitem__, default=None)
+        return Suggestion("fork", self.job, point=point, force=force)
+
+    def _list_kept(self, fork: Suggestion) -> list[StepRow]:
+        try:
+            return cut_history(self.job, self.facts.history, fork.point, force=fork.force)[1]
+        except InvalidInput:
+            return []
+
+    def _waits_again(self, fork: Suggestion) -> bool:
+        dropped = {step.name for step in self.facts.history} - {step.name for step in self._list_kept(fork)}
+        return any(name.startswith((AWAIT, SLEEP, SPAWN)) for name in dropped)
+
+    def _format(self, text: str, name: str) -> str:
+        return self.style.format(text, name=self.style.name(name))

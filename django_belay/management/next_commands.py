@@ -1,0 +1,134 @@
+"""Turn the advice about a job into commands, for ``belay_jobs show`` and MCP."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from django_belay import approvals
+from django_belay._api.fork import prepare_fork
+from django_belay.contract.money import Budget, format_amount, to_dollars
+from django_belay.exceptions import BelayError
+from django_belay.explanation.advice import Advice, Suggestion
+from django_belay.explanation.facts import MAX_LISTED, JobFacts, is_over_budget
+from django_belay.explanation.repeats import list_repeats
+from django_belay.explanation.suggestions import list_sendable_signals, suggest_limit
+from django_belay.models import Job
+from django_belay.records.shared_budget import get_ancestors
+
+PROGRAM: Final = "python manage.py"
+
+#: The purpose and the arguments of each suggestion that only needs the job's ID.
+_COMMANDS: Final = {
+    "open_job": ("Show that job.", "belay_jobs show {id}"),
+    "dismiss": ("Dismiss the failure.", "belay_jobs dismiss {id}"),
+    "run_now": ("Run it now.", "belay_jobs reschedule {id} --at now"),
+    "unfreeze": ("Resume it.", "belay_jobs unfreeze {id}"),
+    "cancel": ("Cancel it.", "belay_jobs cancel {id}"),
+    "cancel_tree": ("Cancel it and its child jobs.", "belay_jobs cancel {id} --tree"),
+}
+
+
+class NextCommand(NamedTuple):
+    """A complete command line. ``repeats`` lists the finished work that a fork does again."""
+
+    purpose: str
+    command: str
+    repeats: Sequence[str] = ()
+
+
+def list_commands(advice: Advice, facts: JobFacts) -> Iterator[NextCommand]:
+    for suggestion in advice.suggestions:
+        prefix = f"{suggestion.condition}: " if suggestion.condition else ""
+        if suggestion.name == "fork":
+            yield from _list_fork(suggestion, facts, prefix)
+            continue
+        for purpose, arguments in _list_commands(suggestion, facts):
+            yield NextCommand(prefix + purpose, f"{PROGRAM} {arguments}")
+
+
+def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[str, str]]:
+    name, job = suggestion.name, suggestion.job
+    match name:
+        case "signal":
+            for signal in list_sendable_signals(facts)[:MAX_LISTED]:
+                purpose = "Send the signal. Add its payload as JSON, if it has one."
+                yield purpose, f"belay_signal send {job.pk} {shlex.quote(signal)}"
+        case "review_approval":
+            for request in approvals.pending(job.pk)[:MAX_LISTED]:
+                options = f'{job.pk} --request {shlex.quote(request.id)} --by "$(whoami)"'
+                if request.form_name:
+                    yield (
+                        "List the form's fields, to set them with --field.",
+                        f"belay_approvals list {job.pk}",
+                    )
+                yield f"Approve {request.id}.", f"belay_approvals approve {options}"
+                yield f"Reject {request.id}.", f"belay_approvals reject {options}"
+        case "open_children":
+            children = facts.failed_descendants or facts.jobs.children_of(job.pk).incomplete().only("state")
+            for child in children[:3]:
+                yield f"Show a child job ({child.state}).", f"belay_jobs show {child.pk}"
+        case "open_workflow":
+            yield (
+                "List the jobs of its workflow.",
+                f"belay_jobs list --workflow {shlex.quote(str(job.workflow_id))}",
+            )
+        case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
+            yield _describe_retry(suggestion)
+        case _:
+            purpose, arguments = _COMMANDS[name]
+            yield purpose, arguments.format(id=job.pk)
+
+
+def _format_new_budget(job: Job) -> str:
+    flags = []
+    if job.budget_usd_micros is not None:
+        micros = suggest_limit(job.budget_usd_micros, job.spent_usd_micros)
+        flags.append(f"--budget-usd {format_amount(to_dollars(micros))}")
+    if job.budget_tokens is not None:
+        flags.append(f"--budget-tokens {suggest_limit(job.budget_tokens, job.spent_tokens)}")
+    return " ".join(flags)
+
+
+def _describe_retry(suggestion: Suggestion) -> tuple[str, str]:
+    job = suggestion.job
+    purpose, words = "Run it again.", [f"belay_jobs retry {job.pk}"]
+    if suggestion.name == "retry_compensated":
+        words.append("--after-compensations")
+    if suggestion.force:
+        words.append("--force")
+    if suggestion.with_children:
+        purpose = "Run it again, with its failed and cancelled child jobs."
+        words.append("--children")
+    if is_over_budget(job):
+        purpose = f"Retry job {job.pk} with a higher budget."
+        words.append(_format_new_budget(job))
+    return f"{purpose} Finished steps are not repeated.", " ".join(words)
+
+
+def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator[NextCommand]:
+    """Yield the command of a fork, unless it would be rejected."""
+    job, point = facts.job, suggestion.point
+    try:
+        _, kept = prepare_fork(job.pk, point, Budget(tokens=1), force=suggestion.force)  # Any budget will do.
+    except BelayError:
+        return
+    words = [f"{PROGRAM} belay_jobs fork {job.pk}"]
+    if point is not None:
+        words.append(f"--from-step{'=' if point.startswith('-') else ' '}{shlex.quote(point)}")
+    if suggestion.force:
+        words.append("--force")
+    # A fork has no ancestors, so it needs its own limits in place of theirs.
+    limited = (
+        job if is_over_budget(job) else facts.jobs.filter(pk__in=get_ancestors(job)).order_by("pk").last()
+    )
+    if limited:
+        words.append(_format_new_budget(limited))
+    repeats = list_repeats(facts.history, kept, with_payloads=facts.with_payloads)
+    purpose = f"Run a copy from {point}." if point else "Run a copy."
+    yield NextCommand(prefix + purpose, " ".join(words), repeats)
+
+
+def format_repeats(repeats: Sequence[str]) -> list[str]:
+    return ["The fork repeats this work:", *(f"- {one}" for one in repeats)] if repeats else []

@@ -1,0 +1,146 @@
+"""Run the sample programs under faults, then follow the first advice about each job that failed.
+
+This script extends the samples' ``run.py``, and takes the same arguments. Besides that runner's faults, each program
+meets an outage that begins at its last remote call and outlasts its attempts.
+"""
+
+import importlib
+import io
+import json
+import re
+import shlex
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+from unittest import mock
+
+from django.core.management import call_command
+
+samples: Any = importlib.import_module("run")
+requests: Any = importlib.import_module("requests")
+
+#: What only a person knows: the steps of these programs that undo earlier work.
+UNDOING = re.compile(r"If .*\b(destroy|release)\b.* undid nothing")
+
+
+def manage(*arguments: str) -> str:
+    output = io.StringIO()
+    call_command(*arguments, stdout=output, stderr=io.StringIO())
+    return output.getvalue()
+
+
+def read_advice(job_id: int) -> tuple[str, list[str]]:
+    """Return the first command whose condition holds, with its comments. Without one, return the explanation."""
+    text = manage("belay_jobs", "show", str(job_id)).partition("\nDetails:")[0]
+    for comments, command in re.findall(r"((?:^  #.*\n)+)  python manage\.py (.*)", text, re.M):
+        if not UNDOING.search(comments):
+            return comments, shlex.split(command)
+    return text, []
+
+
+def without_serials(value: object) -> str:
+    """Hide the numbers in the mock's IDs, which grow when a write is repeated."""
+    return re.sub(r"(?<=[a-z])-\d+", "", str(value))
+
+
+def count_effects(writes: list[tuple[str, str]]) -> Counter[tuple[str, str]]:
+    """Count remote writes, except for resources that were destroyed again."""
+    effects: Counter[tuple[str, str]] = Counter()
+    for name, data in writes:
+        if name == "destroy":
+            [resource] = json.loads(data).values()
+            effects[without_serials(resource), "{}"] -= 1
+        else:
+            effects[name, without_serials(data)] += 1
+    return effects
+
+
+class Bench(samples.Bench):
+    def run_drain(self, names):
+        """Skip these runs, which have no outside fault."""
+
+    def run_workers(self, names):
+        from django_belay.testing import drain
+
+        super().run_workers(names)
+        for clean in [run for run in self.runs if run["fault"] == "none"]:
+            last = self.api.calls[clean["pk"]]
+            pk = self.start(clean["name"], "outage", last)["pk"]
+            self.api.faults.update({(pk, last + number): "error" for number in range(200)})
+        self.start_worker(1)
+        self.until()
+        self.kill_worker()
+        drain(with_scheduled=True)  # Any cleanup that the sweeper had yet to enqueue.
+
+    def judge(self, is_strict):
+        super().judge(is_strict)
+        self.api.faults.clear()
+        clean = {run["name"]: run for run in self.runs if run["fault"] == "none"}
+        # These go wrong whenever they resume, even after an automatic retry.
+        unsound = {
+            run["name"]
+            for run in self.runs
+            if run["fault"] != "outage" and run["state"] == "succeeded" and not run["is_right"]
+        }
+        for run in self.runs:
+            if run["state"] == "failed" and not (run["fault"] == "outage" and run["name"] in unsound):
+                run["outcome"] = self.follow(run, clean[run["name"]])
+
+    def follow(self, run, clean) -> str:
+        from django_belay import get_job
+
+        told, command = read_advice(run["job"])
+        if command[:2] == ["belay_jobs", "show"]:  # Another job must finish first.
+            self.execute(read_advice(int(command[2]))[1])
+            told, command = read_advice(run["job"])
+        run["advice"] = told + shlex.join(command)
+        if not command:
+            return "code must change" if "code must change" in told else "NO ADVICE"
+        job_id, posts = self.execute(command)
+        handle = get_job(job_id)
+        if handle.state != "succeeded":
+            return f"FAILED AGAIN: {handle.job.errors[-1].get('error')}"
+
+        effects, expected = (count_effects(self.api.writes[one["pk"]]) for one in (run, clean))
+        if expected - effects:
+            return f"MISSING: {expected - effects}"
+        state, expected_state = self.describe(run, handle.result()), self.describe(clean, clean["result"])
+        if state != expected_state:
+            return f"WRONG: {state} instead of {expected_state}"
+        repeated = Counter(name for name, _ in (effects - expected).elements())
+        listed = re.findall(r"# - step (\S+)", told)
+        announced = Counter(name for name, step in posts if step.partition("/")[0] in listed)
+        if repeated - announced:
+            return f"REPEATED: {repeated - announced}"
+        return "told what repeats" if repeated else "finished"
+
+    def execute(self, command: list[str]) -> tuple[int, list[tuple[str, str]]]:
+        """Run a command and its jobs. Return the job's ID, and each remote write with the step that made it."""
+        from django_belay import current_step
+        from django_belay.exceptions import BelayError
+        from django_belay.testing import drain, simulated_time
+
+        posts, send = [], requests.post
+
+        def post(url, **options):
+            with suppress(BelayError):  # Outside a step.
+                posts.append((url.rpartition("/")[2], current_step().name))
+            return send(url, **options)
+
+        forked = re.search(r"as job (\d+)", manage(*command))
+        with simulated_time(), mock.patch.object(requests, "post", post):
+            for _ in range(3):
+                drain(with_scheduled=True)
+                if not self.answer():
+                    break
+        return int(forked[1] if forked else command[2]), posts
+
+    def describe(self, run, result) -> str:
+        _, (orders, tasks, *rows), *account = self.snapshot(run["pk"])
+        tasks = [(status, progress) for status, progress, _error in tasks]
+        return without_serials([result, orders, tasks, rows, account])
+
+
+if __name__ == "__main__":
+    samples.Bench = Bench
+    samples.main()
