@@ -34,6 +34,7 @@ from django_belay.records.debounce import is_debounced
 from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import HandledError
 from django_belay.records.messages import get_first_id, has_continued
+from django_belay.records.replacement import FOLLOWS, WAITED
 from django_belay.records.reserved import (
     ANSWER,
     CHILD_FAILURES,
@@ -44,6 +45,7 @@ from django_belay.records.reserved import (
     REQUEST,
     SHARING,
     STATE_SIGNAL,
+    STOPPED,
     WAIT_LIST,
 )
 from django_belay.records.shared_budget import get_ancestors
@@ -170,6 +172,19 @@ class JobFacts:
         """All records with their values. Only a job that a plain retry cannot finish needs them."""
         return read_steps(self.job)
 
+    @property
+    def is_unstarted_fork(self) -> bool:
+        """Whether the job is a fork that has yet to get past the wait for its original."""
+        return WAITED not in self.record_names and any(name.startswith(FOLLOWS) for name in self.record_names)
+
+    @cached_property
+    def awaited_job(self) -> Job | None:
+        """The original, child or cleanup job that a fork waits for before it starts."""
+        if self.job.state != "awaiting" or self.job.await_name != STOPPED:
+            return None
+        job: Job | None = self.jobs.filter(pk=self.job.await_scope.rpartition(":")[2]).only("state").first()
+        return job
+
     @cached_property
     def has_caught_failures(self) -> bool:
         return bool(self._steps.filter(starts_with((FAILED, CHILD_FAILURES))).exists())
@@ -184,7 +199,7 @@ class JobFacts:
     @cached_property
     def can_resume(self) -> bool:
         """Whether the job's compensations have run, and allow it to continue if they undid nothing."""
-        if cleanup.COMPENSATING not in self.markers or cleanup.STARTED in self.markers:
+        if self.markers - {cleanup.UNDONE} != {cleanup.COMPENSATING}:
             return False
         states = {job.unique_key: job.state for job in self.cleanup_jobs}
         return resumption.find_obstacle(self.history, states.get) is None
@@ -289,7 +304,7 @@ class JobFacts:
     @cached_property
     def record_names(self) -> frozenset[str]:
         """The names of the records of approval requests, compensations and the cleanup's progress."""
-        wanted = starts_with((REQUEST, DECLARED, SHARED, *cleanup.NOT_RESUMABLE))
+        wanted = starts_with((REQUEST, DECLARED, SHARED, FOLLOWS, WAITED, *cleanup.NOT_RESUMABLE))
         return frozenset(self._steps.filter(wanted).values_list("name", flat=True))
 
     @property

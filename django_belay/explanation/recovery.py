@@ -15,13 +15,14 @@ from django_belay.exceptions import InvalidInput
 from django_belay.failures import ERROR_CODES
 from django_belay.models import Step
 from django_belay.records import cleanup, resumption
-from django_belay.records.compensations import get_step_name
+from django_belay.records.compensations import find_undone_step, get_step_name
 from django_belay.records.erasure import ERASED
 from django_belay.records.fork import cut_history, failed_steps, list_points
-from django_belay.records.handled_error import find_handled_error
+from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.messages import get_first_id
+from django_belay.records.replacement import list_originals
 from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN
-from django_belay.records.shared_compensations import list_owned
+from django_belay.records.shared_compensations import list_undone
 from django_belay.records.step_history import read_header, unwrap
 
 from . import handled_errors
@@ -46,15 +47,18 @@ class Recovery:
         dismiss = Suggestion("dismiss", self.job)
         if self.job.is_erased:
             return Advice([dismiss])
+        if cleanup.REPLACED in self.facts.markers:
+            return self._point_to_fork()
         advice = (
             self._for_other_job()
             or self._for_cleanup()
+            or self._for_unstarted_fork()
             or self._for_handler()
             or self.for_code()
             or self._for_budget()
             or self._for_children()
             or self._for_caught_failure()
-            or Advice([self._retry(), dismiss])
+            or Advice([self._retry(), dismiss], self._describe_path())
         )
         return self._for_held_key(advice) or self._for_busy_children(advice) or self.check_kind(advice)
 
@@ -69,9 +73,9 @@ class Recovery:
         again = again._replace(condition="If you have reverted a change to the code")
         recorded, called = self.error.get(MISMATCH) or (None, None)
         fork = self._fork(recorded)
-        # Code that takes another branch could skip work in a fork too. After a wait, the fork is itself replayed.
+        # Code that takes another branch could skip work in a fork too.
         has_same_call = recorded is not None and recorded == called == fork.point
-        if has_same_call and self.job.state in Retry.states and not self._waits_again(fork):
+        if has_same_call and self.job.state in Retry.states and not self._may_mismatch_again(fork):
             text = _(
                 "A retry fails in the same way, unless you revert a change to the code. A fork from {name} uses the "
                 "new arguments, so check that they cover all the remaining work."
@@ -100,6 +104,26 @@ class Recovery:
             )
         return _("Its code or settings must change, because every attempt raises this error.")
 
+    def _point_to_fork(self) -> Advice:
+        ids = [decode(step.value) for step in handled_errors.read_steps(self.job, name=cleanup.REPLACED)]
+        forks = [Suggestion("open_job", fork) for fork in self.facts.jobs.filter(pk__in=ids).only("state")]
+        return Advice(forks, [_("A fork has replaced it, so it cannot be retried or forked.")])
+
+    def _for_unstarted_fork(self) -> Advice | None:
+        """Advise on a fork that gave up waiting for its original. Its error says why."""
+        if not self.facts.is_unstarted_fork:
+            return None
+        kept = {step.name for step in self.facts.history}
+        for original in list_originals(self.facts.history):
+            other = self.facts.jobs.filter(pk=original.job_id).only("state").first()
+            if other is None or not original.is_replaced:
+                continue
+            if other.state == "succeeded":
+                return Advice([Suggestion("open_job", other)])
+            if original.may_have_undone(handled_errors.read_steps(other), kept):
+                return Advice([self._fork()])
+        return Advice([Suggestion("fork", self.job)]) if self.job.state == "failed" else None
+
     def _for_other_job(self) -> Advice | None:
         job = self.job
         if job.state == "cancelled" and job.workflow_id and self.error.get("reason") == DOOMED:
@@ -119,6 +143,8 @@ class Recovery:
         if self.facts.markers.isdisjoint(cleanup.CLEANED_UP):
             return None
         for other in self.facts.cleanup_jobs:
+            if other.state == "failed" and other.is_dismissed:
+                continue  # Someone has undone the work in another way.
             if other.state in Retry.states:
                 text = _(
                     "Its cleanup job {name} did not succeed, so its work may be partly undone. Finish that job first."
@@ -131,7 +157,11 @@ class Recovery:
                 continue
             return Advice([Suggestion("open_job", other)], [self._format(text, str(other.pk))])
 
-        if self.facts.can_resume and not has_error(self.job, *MISMATCHES):
+        undone = [find_undone_step(step.name) for step in list_undone(self.facts.history)]
+        can_keep_steps = cleanup.STARTED not in self.facts.markers and not has_error(self.job, *MISMATCHES)
+        if can_keep_steps and any(undone):
+            advice = self._fork_after_undo(undone)
+        elif can_keep_steps and self.facts.can_resume:
             advice = self._offer_both_ways()
         else:
             text = _("Its work may have been undone, so it can be forked but not retried.")
@@ -146,22 +176,59 @@ class Recovery:
 
     def _offer_both_ways(self) -> Advice:
         """Advise on a job whose ``ctx.on_abort()`` calls have run, which may or may not have undone anything."""
-        steps = self.facts.history
-        calls = [get_step_name(step.name) for step in list_owned(steps)]
-        handled = find_handled_error(self.job, resumption.without_marker(steps))
-        calls = list(dict.fromkeys([*(handled.calls if handled else ()), *calls]))
-        names = ", ".join(calls[:MAX_LISTED]) + (", …" if len(calls) > MAX_LISTED else "")
-        if handled and not handled.can_force:
-            onward = self._fork(handled.fork_point, force=True)
-        elif point := self._find_lost_spawn() or (None if handled else self._find_caught_failure()):
-            onward = self._fork(point, force=True)
-        else:
+        handled, names = self._read_other_calls()
+        is_stuck = not handled.can_force if handled else bool(self._find_caught_failure())
+        if not (is_stuck or self._find_lost_spawn()):
             onward = self._retry("retry_compensated", force=bool(handled))
+        else:
+            onward = self._fork_before_failures(handled)._replace(force=True)
         text = _(
             "When it stopped, it ran {name}. If that undid nothing, continue the job with its finished steps. "
             "If it undid any of them, fork the job from the beginning."
         )
         return self._choose(onward, names, self._format(text, names))
+
+    def _fork_after_undo(self, undone: Collection[str | None]) -> Advice:
+        handled, names = self._read_other_calls()
+        fork = self._fork_before_failures(handled, *undone)
+        text = _("Its work was undone from {name} on, so it can be forked but not retried.")
+        sentence = self._format(text, list(filter(None, undone))[-1])
+        if not names:
+            return Advice([fork, Suggestion("dismiss", self.job)], [sentence])
+        text = _("It also ran {name}. If that undid earlier work, fork the job from the beginning instead.")
+        return self._choose(fork._replace(force=None in undone), names, sentence, self._format(text, names))
+
+    def _read_other_calls(self) -> tuple[HandledError | None, str]:
+        """Return what a compensated job's handler did, and the names of the calls that may have undone anything."""
+        steps = self.facts.history
+        handled = find_handled_error(self.job, resumption.without_marker(steps))
+        calls = [get_step_name(step.name) for step in list_undone(steps) if not find_undone_step(step.name)]
+        calls = list(dict.fromkeys([*(handled.calls if handled else ()), *calls]))
+        return handled, ", ".join(calls[:MAX_LISTED]) + (", …" if len(calls) > MAX_LISTED else "")
+
+    def _fork_before_failures(self, handled: HandledError | None, *calls: str | None) -> Suggestion:
+        """Return a fork from the earliest of these calls and of the failures that it would otherwise keep."""
+        failure = (
+            (handled.fork_point or next(iter(handled.calls), None))
+            if handled
+            else self._find_caught_failure()
+        )
+        children = self.facts.failed_descendants if self._needs_children() else ()
+        spawn = self._find_lost_spawn() or self._find_spawn(set(map(get_first_id, children)))
+        points = list_points(self.job, self.facts.history)
+        known = [call for call in (*calls, failure, spawn) if call and call in points]
+        point = min(known, key=points.__getitem__, default=None)
+        return self._fork(point) if handled else Suggestion("fork", self.job, point=point)
+
+    def _describe_path(self) -> list[str]:
+        """Say if the job stopped in a step that it may only have called because of an earlier failure."""
+        if not (failed_steps(self.job) and self.facts.has_caught_failures):
+            return []
+        text = _(
+            "It continued after {name} failed. A retry takes the same path, and may end with that error."
+        )
+        call = self._find_failure_in([])
+        return [self._format(text, call)] if call else []
 
     def _for_handler(self) -> Advice | None:
         handled = self.facts.handled
@@ -283,10 +350,14 @@ class Recovery:
         for name in raised_in:
             if FAILED + name in recorded:
                 return name
+        return self._find_failure_in(raised_in)
+
+    def _find_failure_in(self, parents: list[str]) -> str | None:
+        """Return the first call whose failure was caught by the innermost of these steps, or else by the job."""
         for step in self.facts.history:
             header = read_header(step) if step.name.startswith((FAILED, CHILD_FAILURES)) else None
-            if header is None or [name for name in header.parents if FAILED + name != step.name] != raised_in:
-                continue  # The function that raised the error did not see this failure.
+            if header is None or [name for name in header.parents if FAILED + name != step.name] != parents:
+                continue
             if step.name.startswith(CHILD_FAILURES):
                 return self._find_spawn(set(read_failed_ids(step.value)))
             match unwrap(decode(step.value)):
@@ -334,9 +405,13 @@ class Recovery:
         except InvalidInput:
             return []
 
-    def _waits_again(self, fork: Suggestion) -> bool:
-        dropped = {step.name for step in self.facts.history} - {step.name for step in self._list_kept(fork)}
-        return any(name.startswith((AWAIT, SLEEP, SPAWN)) for name in dropped)
+    def _may_mismatch_again(self, fork: Suggestion) -> bool:
+        """Return whether a fork would replay the step whose arguments vary: after a wait, or in an earlier call."""
+        kept = {step.name for step in self._list_kept(fork)}
+        dropped = {step.name for step in self.facts.history} - kept
+        same_step = str(fork.point).rpartition("#")[0] + "#"
+        waits = any(name.startswith((AWAIT, SLEEP, SPAWN)) for name in dropped)
+        return waits or any(name.startswith(same_step) for name in kept)
 
     def _format(self, text: str, name: str) -> str:
         return self.style.format(text, name=self.style.name(name))

@@ -15,7 +15,7 @@ from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import STATES
 from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
-from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
+from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
 
 from .errors import MISMATCHES, get_last_error, has_error, is_backing_off
 from .facts import MAX_LISTED, JobFacts
@@ -106,6 +106,9 @@ class StatusSummary:
 
     def _awaiting(self) -> Iterator[str]:
         job, until = self.job, self.job.ready_at
+        if job.await_name == STOPPED:
+            yield self._describe_original()
+            return
         if job.await_name == CHILDREN_SIGNAL:
             children = self.facts.children
             text = ngettext(
@@ -146,6 +149,17 @@ class StatusSummary:
             yield self.style.format(text, name=name, when=self._when(until))
         if job.await_scope and job.await_scope != job_scope(job.pk):
             yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(job.await_scope))
+
+    def _describe_original(self) -> str:
+        other = self.facts.awaited_job
+        if other and other.state == "failed":
+            text = _(
+                "This fork cannot start, because cleanup job {name} failed. Retry that job, or undo the work "
+                "yourself and dismiss the failure."
+            )
+        else:
+            text = _("This fork starts once job {name} has stopped and the original has been cleaned up.")
+        return self.style.format(text, name=self.style.name(self.job.await_scope.rpartition(":")[2]))
 
     def _describe_awaited(self) -> str:
         """List the signals, approvals, messages and child jobs, any of which resumes the job."""
@@ -189,7 +203,9 @@ class StatusSummary:
 
     def _paused(self) -> Iterator[str]:
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
-        if self.job.await_name:
+        if self.job.await_name == STOPPED:
+            yield self._describe_original()
+        elif self.job.await_name:
             text = _("Once unfrozen, it will wait for {things}.")
             yield self.style.format(text, things=self._describe_awaited())
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.records.cleanup import REPLACED
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.shared_budget import shares_budget
@@ -23,6 +24,8 @@ def advise(facts: JobFacts, style: Style) -> Advice:
     job, recovery = facts.job, Recovery(facts, style)
     if job.state in Retry.states:
         advice = recovery.advise()
+    elif facts.awaited_job:
+        advice = Advice([Suggestion("open_job", facts.awaited_job)])
     else:
         advice = recovery.for_code() or Advice([Suggestion(name, job) for name in _list_suited(facts)])
         if job.state == "ready":
@@ -59,9 +62,9 @@ def has_effect(facts: JobFacts, action: str) -> bool:
                 facts.needs_approval or not (is_due or would_wait_again(job))
             )
         case "fork":
-            return not job.kind.startswith(CLEANUP) and bool(
-                job.has_steps or failed_steps(job) or facts.markers
-            )
+            if REPLACED in facts.markers or job.kind.startswith(CLEANUP):
+                return False
+            return bool(job.has_steps or failed_steps(job) or facts.markers or facts.is_unstarted_fork)
         case "cancel":
             return job.state in Cancel.states
     return True

@@ -110,8 +110,10 @@ def _describe_retry(suggestion: Suggestion) -> tuple[str, str]:
 def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator[NextCommand]:
     """Yield the command of a fork, unless it would be rejected."""
     job, point = facts.job, suggestion.point
+    replace = not job.is_finished
     try:
-        _, kept = prepare_fork(job.pk, point, Budget(tokens=1), force=suggestion.force)  # Any budget will do.
+        # The budget does not affect what a fork keeps, but some jobs need one.
+        _, kept = prepare_fork(job.pk, point, Budget(tokens=1), force=suggestion.force, replace=replace)
     except BelayError:
         return
     words = [f"{PROGRAM} belay_jobs fork {job.pk}"]
@@ -119,6 +121,8 @@ def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator
         words.append(f"--from-step{'=' if point.startswith('-') else ' '}{shlex.quote(point)}")
     if suggestion.force:
         words.append("--force")
+    if replace:
+        words.append("--replace")
     # A fork has no ancestors, so it needs its own limits in place of theirs.
     limited = (
         job if is_over_budget(job) else facts.jobs.filter(pk__in=get_ancestors(job)).order_by("pk").last()

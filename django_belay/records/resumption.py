@@ -11,6 +11,7 @@ from typing import Final
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Step
 from django_belay.records.cleanup import COMPENSATING, NOT_RESUMABLE, UNDONE, Cancellation
+from django_belay.records.compensations import find_undone_step, list_compensations
 from django_belay.records.reserved import CLEANUP, FORCED
 from django_belay.records.shared_compensations import SHARED
 from django_belay.records.step_history import read_value
@@ -44,6 +45,8 @@ def find_obstacle(steps: Sequence[Step], get_state: Callable[[str], str | None])
         return "its payload was erased"
     if any(name.startswith(SHARED) for name in records):
         return "it shares compensations with another job, so fork it instead"
+    if any(find_undone_step(step.name) for step in list_compensations(steps)):
+        return "the undo of a step has started, so fork it instead"
     # A cleanup job that has been pruned cannot run any more.
     state = get_state(Cancellation(marker.job_id, number).abort_key)
     if state in ("failed", "cancelled"):

@@ -516,3 +516,14 @@ def test_approval_is_named_by_its_prompt_to_those_who_may_read_it(admin_client, 
     client.cancel(job_id)
     client.erase_payload(job_id)
     assert "Ship " not in read(admin_client, job_id)
+
+
+def test_fork_replaces_the_original_only_on_request_and_with_permission(admin_client):
+    job_id, operator = start(booking), user_with("view_job", "retry_job")
+    page = act(operator, "fork", ids=[job_id])
+    assert "replace" not in page.context["form"].fields
+    assert "permission to cancel" in act(operator, "fork", run=signed_state(page), replace="on").text
+    for data, state in ({}, "awaiting"), ({"replace": "on"}, "cancelled"):
+        run_action(admin_client, "fork", job_id, **data)
+        assert client.get_row(job_id).state == state
+    assert {"Retry", "Fork"}.isdisjoint(buttons(admin_client, job_id)[1])

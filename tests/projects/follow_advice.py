@@ -85,10 +85,16 @@ class Bench(samples.Bench):
         for run in self.runs:
             if run["state"] == "failed" and not (run["fault"] == "outage" and run["name"] in unsound):
                 run["outcome"] = self.follow(run, clean[run["name"]])
+            # An outage can also stop an exception handler, or hide a mismatch until the job gets further.
+            if run["fault"] == "outage" and run.get("outcome", "").startswith("FAILED AGAIN"):
+                run["first_outcome"] = run["outcome"]
+                if run["group"] != samples.CORRECT or "may end with that error" in self.explanation:
+                    run["outcome"] = self.follow(run, clean[run["name"]])
 
     def follow(self, run, clean) -> str:
         from django_belay import get_job
 
+        self.explanation = manage("belay_jobs", "show", str(run["job"]))
         told, command = read_advice(run["job"])
         if command[:2] == ["belay_jobs", "show"]:  # Another job must finish first.
             self.execute(read_advice(int(command[2]))[1])

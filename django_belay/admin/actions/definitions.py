@@ -288,7 +288,10 @@ _ALL: Final = (
         label=_("Fork"),
         permission="retry_job",
         effects=_effects(
-            STATES, _("Stays as it is. A new job keeps its earlier steps and runs the rest again.")
+            STATES,
+            _(
+                "Stays as it is, unless you replace it. A new job keeps its earlier steps and runs the rest again."
+            ),
         ),
         title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
@@ -296,8 +299,8 @@ _ALL: Final = (
         log_message=repair.describe_fork,
         form=repair.ForkForm,
         note=_(
-            "Steps that run again repeat their side effects. If the original is unfinished, it keeps running "
-            "too. The fork is not part of the original’s workflow."
+            "Steps that run again repeat their side effects. An unfinished original keeps running unless it is "
+            "replaced. The fork is not part of the original’s workflow."
         ),
         is_single=True,
     ),

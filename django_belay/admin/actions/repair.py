@@ -26,7 +26,7 @@ from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.payload import format_name, sanitize
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
-from django_belay.contract.actions import Retry
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
@@ -43,7 +43,7 @@ from django_belay.explanation.timers import would_wait_again
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
-from django_belay.records.compensations import get_step_name, list_compensations
+from django_belay.records.compensations import find_undone_step, get_step_name, list_compensations
 from django_belay.records.fork import cut_history, list_points
 from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_ancestors
@@ -206,8 +206,17 @@ class ForkForm(_BudgetForm):
         ),
         required=False,
     )
+    replace = forms.BooleanField(
+        label=_("Replace the original"),
+        help_text=_(
+            "Cancels the original without running its finally blocks. The fork starts after the compensations "
+            "for the work that it repeats. Otherwise both jobs run."
+        ),
+        required=False,
+        initial=True,
+    )
 
-    field_order = ("step", "force", "usd", "tokens")
+    field_order = ("step", "replace", "force", "usd", "tokens")
     refusal = ""
 
     def __init__(self, data: Any = None, **options: Any) -> None:
@@ -224,7 +233,7 @@ class ForkForm(_BudgetForm):
         readable = steps if has_perm(self.request, "view_job_payload") else ()
         choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
         undone = list_undone(steps)
-        if undone:
+        if undone and not any(find_undone_step(step.name) for step in undone):
             self._start_afresh(points, undone)
         elif advice.sentences and not self.fields["step"].help_text:
             self.fields["step"].help_text = HTML.join(" ", advice.sentences)
@@ -235,6 +244,9 @@ class ForkForm(_BudgetForm):
             )
         if not undone:
             del self.fields["force"]
+        can_replace = self.job.state in Cancel.states and has_perm(self.request, Cancel.permission)
+        if not (can_replace or "replace" in self.data):  # The job may have finished since the page was shown.
+            del self.fields["replace"]
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         usd, tokens = self.job.budget_usd_micros, self.job.budget_tokens
         if is_over_budget(self.job):  # The same limits could stop the fork too.
@@ -243,10 +255,15 @@ class ForkForm(_BudgetForm):
         if usd is not None:
             self.initial["usd"] = format_amount(to_dollars(usd))
         self.initial["tokens"] = tokens
-        for name in self.fields.keys() - {"step", "force"}:
+        for name in self.fields.keys() - {"step", "replace", "force"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
         self._list_repeats(steps, self["step"].value() or "")
+
+    def clean_replace(self) -> bool:
+        if self.cleaned_data["replace"] and not has_perm(self.request, Cancel.permission):
+            raise forms.ValidationError(gettext("Replacing a job requires permission to cancel jobs."))
+        return bool(self.cleaned_data["replace"])
 
     def _list_repeats(self, steps: Sequence[StepRow], point: str) -> None:
         self.listed_step, self.repeats = quote(point), []
@@ -301,9 +318,7 @@ class ForkForm(_BudgetForm):
             raise forms.ValidationError(self.refusal)
         if not self.errors:
             try:
-                prepare_fork(
-                    self.job.id, data["step"] or None, _to_budget(data), force=data.get("force", False)
-                )
+                prepare_fork(self.job.id, data["step"] or None, _to_budget(data), **_to_flags(data))
             except BelayError as error:
                 raise forms.ValidationError(sanitize(str(error))) from error
             if self.repeats and self.data.get("listed_step", self.listed_step) != self.listed_step:
@@ -316,6 +331,10 @@ class ForkForm(_BudgetForm):
 def _to_budget(params: ActionParams) -> Budget | None:
     budget = Budget(usd=params.get("usd"), tokens=params.get("tokens"))
     return None if budget == Budget() else budget
+
+
+def _to_flags(params: ActionParams) -> dict[str, bool]:
+    return {name: params.get(name, False) for name in ("force", "replace")}
 
 
 def run_now(job_id: int, params: ActionParams) -> object:
@@ -372,9 +391,7 @@ def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     [job_id] = ids
     try:
         # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
-        insertion = insert_fork(
-            job_id, params["step"] or None, _to_budget(params), force=params.get("force", False)
-        )
+        insertion = insert_fork(job_id, params["step"] or None, _to_budget(params), **_to_flags(params))
         params["created"] = client.JobHandle.of_insertion(insertion).id
     except JobNotFound:
         return [Controlled.missing(job_id)]
@@ -383,5 +400,7 @@ def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
 
 def describe_fork(params: ActionParams) -> str:
     if params["step"]:
-        return gettext("Forked from step %(step)s as job %(created)s.") % params
-    return gettext("Forked as job %(created)s.") % params
+        text = gettext("Forked from step %(step)s as job %(created)s.") % params
+    else:
+        text = gettext("Forked as job %(created)s.") % params
+    return text + " " + gettext("The fork replaces this job.") if params.get("replace") else text

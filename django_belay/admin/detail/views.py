@@ -35,6 +35,7 @@ from django_belay.explanation.errors import get_last_error
 from django_belay.explanation.facts import JobFacts, get_running_storage, starts_with
 from django_belay.explanation.states import get_label, with_display_state
 from django_belay.explanation.status import StatusSummary
+from django_belay.explanation.suggestions import has_effect
 from django_belay.explanation.times import get_now
 from django_belay.explanation.values import decode
 from django_belay.models import Job, Signal, Step
@@ -185,7 +186,7 @@ class JobDetailAdmin(JobListAdmin):
             "leading_buttons": leading,
             "is_choice": status.advice.is_choice,
             "other_buttons": other,
-            "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,
+            "can_fork": ACTIONS["fork"].is_allowed(request) and has_effect(facts, "fork"),
             "summary": get_summary(facts, history, urls) + links,
             "with_payloads": with_payloads,
             "payloads": _payloads(job, published, urls) if with_payloads else (),

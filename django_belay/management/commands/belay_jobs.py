@@ -91,6 +91,11 @@ class Command(PrintingCommand):
             action="store_true",
             help="Keep steps although their compensations may have started. The fork never runs those.",
         )
+        fork_parser.add_argument(
+            "--replace",
+            action="store_true",
+            help="Cancel the original without its finally blocks, and start once the work to repeat is undone.",
+        )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_dry_run(fork_parser)
         output.add_format(fork_parser, jsonl=False)
@@ -150,12 +155,12 @@ class Command(PrintingCommand):
                 self.stdout.write(line)
 
     def _fork(self, options: dict[str, Any]) -> None:
-        job_id, point, budget = (
+        point, budget = options["from_step"], _parse_budget(options)
+        job_id, flags = (
             control.resolve_id(options["id"]),
-            options["from_step"],
-            _parse_budget(options),
+            {name: options[name] for name in ("force", "replace")},
         )
-        _, kept = prepare_fork(job_id, point, budget, force=options["force"])
+        _, kept = prepare_fork(job_id, point, budget, **flags)
         with translation.override("en"):
             repeats = list_repeats(client.get_steps(job_id), kept, with_payloads=True)
         notice = f"The fork repeats this work: {'; '.join(repeats) or 'none'}."
@@ -164,7 +169,7 @@ class Command(PrintingCommand):
             return
         if repeats:
             arguments.warn(self.stderr, notice)
-        fork = client.fork(job_id, point, budget=budget, force=options["force"])
+        fork = client.fork(job_id, point, budget=budget, **flags)
         text = f"Forked job {options['id']} as job {fork.id}."
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 

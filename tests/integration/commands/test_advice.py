@@ -8,7 +8,8 @@ from itertools import count
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_belay import Budget, approvals, client, job, step
+from django_belay import Budget, Cost, approvals, client, conf, job, step
+from django_belay.contract.outcome import Failed
 from django_belay.engine.liveness import hash_kind
 from django_belay.storage.base import NodeRow
 from django_belay.testing import drain
@@ -17,7 +18,7 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.api.programs import cleanup_jobs, deploy, do, done, fail_once, finish, later
 from tests.integration.commands.test_jobs import command
 from tests.integration.commands.test_show import list_commands, show
-from tests.integration.manual_worker import storage
+from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock
 pytestmark = pytest.mark.slow
@@ -33,6 +34,18 @@ def follow(job_id, choice=0):
     result = json.loads(command(*words, "--format", "json"))
     drain(with_scheduled=True)
     return client.get(result.get("id", job_id)).state
+
+
+@step
+def release(what: str) -> None:
+    if what == "stuck":
+        fail_once(what)
+    done.append(f"release {what}")
+
+
+@step(undo=release)
+def rent(what: str) -> None:
+    done.append(what)
 
 
 def order(ctx):
@@ -175,7 +188,10 @@ def test_caught_failure_leads_to_a_fork():
 
 def test_changed_argument_leads_to_a_fork_from_its_step():
     numbers = count()
-    handle = start(lambda: [do("charge"), do(next(numbers)), do("ship", flaky=True)], max_attempts=2)
+    handle = start(
+        lambda ctx: [ctx.step("charge", done.append, "charge"), do(next(numbers)), do("ship", flaky=True)],
+        max_attempts=2,
+    )
     assert (finish(handle), follow(handle.id), done) == ("failed", "succeeded", ["charge", 0, 2, "ship"])
 
 
@@ -244,3 +260,54 @@ def test_fork_lists_what_it_repeats():
     fork, _ = client.list_jobs(kind="programs.main")
     assert out.getvalue() == f"Forked job {handle.id} as job {fork.id}.\n"
     assert "; ".join(repeats) in err.getvalue()
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_fork_starts_at_the_first_undone_step(is_marked):
+    def main(ctx):
+        if is_marked:
+            ctx.on_abort(do, "mark")
+        do("charge")
+        rent("car")
+        do("ship", flaky=True)
+
+    handle = start(main)
+    done.clear()
+    assert "the undo of a step" in handle.retry(after_compensations=True).reason
+    assert ("Choose one" in show(handle.id)) == is_marked
+    assert (follow(handle.id), done) == ("succeeded", ["car", "ship"])
+
+
+@pytest.mark.parametrize("has_undo", [False, True])
+def test_exceeded_budget_is_raised_despite_compensations(has_undo):
+    @step(cost=Cost(usd=2))
+    def train():
+        pass
+
+    def main(ctx):
+        rent("gpu") if has_undo else ctx.on_abort(do, "mark")
+        train()
+        do("ship")
+
+    assert follow(start(main, budget=Budget(usd=1)).id) == "succeeded"
+
+
+def test_unfinished_job_is_replaced():
+    handle = start(lambda: [rent("stuck"), do("ship", flaky=True)], max_attempts=3)
+    deploy(lambda: do("new"))
+    handle.reschedule(0)
+    drain()
+    assert f"fork {handle.id} --from-step 'rent#1' --replace" in show(handle.id)
+    command("belay_jobs", "fork", handle.id, "--from-step", "rent", "--replace")
+    drain()
+    [fork, _], [cleanup] = client.list_jobs(kind="programs.main"), cleanup_jobs()
+    assert list_commands(show(handle.id)) == [["belay_jobs", "show", str(fork.id)]]
+    assert not handle.retry(after_compensations=True).done
+    assert f"starts once job {cleanup.id} has stopped" in show(fork.id)
+
+    cleanup.reschedule(0)
+    [row] = claim(now=conf.clock().now())
+    ack(row, Failed(error={"error": "stuck"}))
+    assert f"cleanup job {cleanup.id} failed" in show(fork.id)
+    assert list_commands(show(fork.id)) == [["belay_jobs", "show", str(cleanup.id)]]
+    assert (follow(cleanup.id), done) == ("succeeded", ["stuck", "release stuck", "new"])
