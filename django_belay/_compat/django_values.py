@@ -14,10 +14,12 @@ from django.core.mail import EmailMessage
 from django.core.paginator import Page
 from django.db.models import NOT_PROVIDED, F, Manager, Model, QuerySet
 from django.db.models.expressions import BaseExpression, Col, DatabaseDefault
+from django.db.models.fields.files import FieldFile
 from django.db.models.lookups import Lookup
 from django.db.models.query import RawQuerySet
 from django.db.models.sql import Query
 from django.db.models.sql.where import ExtraWhere, NothingNode
+from django.forms import BaseModelForm
 from django.utils.functional import Promise
 from django.utils.tree import Node
 
@@ -35,6 +37,17 @@ _EXPRESSION_PARTS = ("value", "name", "key_name", "connector", "descending", "sq
 def is_unsaved(value: Any) -> bool:
     # isinstance() would evaluate lazy objects and accept mocks.
     return issubclass(type(value), Model) and (value._state.adding or value.pk is None)
+
+
+def get_form_instance(value: Any) -> Any:
+    return vars(value).get("instance") if issubclass(type(value), BaseModelForm) else None
+
+
+def unwrap_file(value: Any) -> object:
+    """Return what was assigned to a ``FileField``: a stored file's name, or a new file. Other values are unchanged."""
+    if not isinstance(value, FieldFile):
+        return value
+    return value.name if vars(value)["_committed"] else value.file
 
 
 def is_known(value: Any) -> bool:

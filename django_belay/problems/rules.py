@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterator
 from datetime import UTC, timedelta
 from typing import Any, Final
@@ -179,11 +180,17 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                 if is_warning:
                     text = _(
                         "Job %(id)s (%(kind)s) needs attention. %(detail)s "
-                        "To end this warning, run: belay_signal clear '$diverged' %(kind)s"
+                        "To end this warning, run: belay_signal clear '$diverged' %(argument)s"
                     )
                 else:
                     text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
-                message = text % {"id": job_id, "kind": _name(report.name), "detail": printable(detail)}
+                kind, argument = _name(report.name), shlex.quote(_name(report.name))
+                message = text % {
+                    "id": job_id,
+                    "kind": kind,
+                    "detail": printable(detail),
+                    "argument": argument,
+                }
                 link = Link(_("View job"), "job_change", (str(job_id),))
                 yield Problem(f"diverged:{report.name}", "warning", message, (link,))
 

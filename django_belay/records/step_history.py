@@ -53,6 +53,9 @@ class Header:
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
         unversioned_hashes: What earlier releases stored instead of ``hashes``.
         effects: What the step did to each argument that it changed or read from.
+        instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
+        has_restored: Whether a replay had restored one of those. Release 1.1 restores nothing and would find a
+            mismatch, so ``arguments`` is then stored under a key that it ignores.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
         holds_place: Whether this marker gives the position of the step in ``parents``, whose own record commits
@@ -68,6 +71,8 @@ class Header:
     hashes: Mapping[str, Mapping[str, str]] | None = None
     unversioned_hashes: Mapping[str, list[str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
+    instances: Any = None
+    has_restored: bool = False
     observed: tuple[str, int] | None = None
     holds_place: bool = False
     duration_ms: int | None = None
@@ -84,11 +89,13 @@ class Header:
         if self.position:
             fields["at"] = self.position
         if self.arguments is not None:
-            fields["args"] = self.arguments
+            fields["restored_args" if self.has_restored else "args"] = self.arguments
         if self.hashes:
             fields["hashes"] = self.hashes
         if self.effects:
             fields["did"] = self.effects
+        if self.instances is not None:
+            fields["new"] = self.instances
         if self.observed:
             fields["after"] = list(self.observed)
         if self.holds_place:
@@ -123,7 +130,9 @@ def read_header(step: Step) -> Header | None:
         parents=tuple(fields.get("in", ())),
         call=fields.get("name", ""),
         position=fields.get("at", ""),
-        arguments=fields.get("args"),
+        arguments=fields.get("args", fields.get("restored_args")),
+        instances=fields.get("new"),
+        has_restored="restored_args" in fields,
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),
         effects=fields.get("did"),

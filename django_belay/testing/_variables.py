@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from itertools import pairwise
 from types import CodeType, FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django_belay.engine.durable.history.arguments import list_parts, read_attributes
-from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
+from django_belay.engine.durable.history.fingerprints import describe, fingerprint, is_model
 
 _LENGTH = "__len__"
 _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")
@@ -92,7 +92,20 @@ def list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
         if name in needed and not name.startswith("_"):
             attributes = {use.attribute for use in reads if use.name == name}
             fields = vars(value) if is_model(value) and attributes <= {"pk", *vars(value)} else {}
-            yield name, fingerprint([value, {key: fields.get(key) for key in attributes}])
+            yield (
+                name,
+                fingerprint([_hide_generated_keys(value), {key: fields.get(key) for key in attributes}]),
+            )
+
+
+def _hide_generated_keys(value: object) -> str:
+    """Describe a value without the keys of unsaved instances. The step that receives them restores those."""
+    text = describe(value)
+    for part in list_parts(value):
+        instance: Any = part
+        if is_model(instance) and instance._state.adding and instance._meta.pk.has_default():
+            text = text.replace(describe(instance), instance._meta.label)
+    return text
 
 
 def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is_returned: bool) -> bool:

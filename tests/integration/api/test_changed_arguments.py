@@ -15,7 +15,7 @@ from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, finish, last_error, reported, start
 
-clock = programs.clock
+clock, old_records = programs.clock, programs.old_records
 
 
 def each(*functions):
@@ -334,13 +334,13 @@ def test_worker_lets_a_later_step_read_an_inserted_instance():
 
 
 @each(instance_that_is_saved_again, inserted_batch_for_a_later_step)
-def test_interruptions_find_an_instance_that_has_lost_its_key(function):
+def test_interruptions_find_an_instance_that_has_lost_its_key(function, old_records):
     deploy(function).enqueue()
     with pytest.raises(StepMismatch, match="saved a new model instance"):
         drain(interrupt=True, with_scheduled=True)
 
 
-def test_mismatch_names_the_step_that_inserted_the_instance():
+def test_mismatch_names_the_step_that_inserted_the_instance(old_records):
     def main(ctx):
         use(group := Group(), Group.save)
         use(group)

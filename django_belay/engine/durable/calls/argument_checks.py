@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django_belay.engine.durable.calls import inserted_instances
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import is_model
 from django_belay.engine.durable.history.object_hashes import DETAILS, RECIPIENTS
 from django_belay.engine.legacy import arguments as legacy
+from django_belay.engine.legacy import lost_keys
 from django_belay.exceptions import StepMismatch
 from django_belay.records.step_history import Header
 
@@ -71,7 +71,7 @@ def replay_effects(
         _replay_stream_use(attempt, recorded.call, parameter, argument, effects)
         inserted = argument.list_lost_inserts(effects)
         if inserted:
-            inserted_instances.note_replay(recorded.call, parameter, inserted)
+            lost_keys.note_replay(recorded.call, parameter, inserted)
         _note_lost_change(attempt, function, recorded.call, parameter, argument, effects)
 
 
@@ -147,9 +147,9 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
             if change:
                 _report_change(attempt, change.step, change.parameter, _DATA_HINT)
         # A worker doesn't report a lost key, because the step may not need it.
-        lost_key = inserted_instances.find_problem(argument) if attempt.services.crash_test else None
+        lost_key = lost_keys.find_problem(argument) if attempt.services.crash_test else None
         if lost_key:
-            calls.diverge(lost_key, inserted_instances.CURE)
+            calls.diverge(lost_key, lost_keys.CURE)
 
 
 def _is_global(value: object, *functions: Callable[..., Any]) -> bool:

@@ -24,11 +24,13 @@ from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
+from weakref import WeakKeyDictionary
 
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.argument_checks import LostChange
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.new_instances import Followed
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
@@ -115,6 +117,7 @@ class Calls:
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         effects: The run's side effects, once it has needed them.
+        followed: The new model instances that steps have received, by their ``_state``.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         is_polling: Whether the job's own code has snoozed it.
     """
@@ -145,6 +148,7 @@ class Calls:
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.skipped_streams = SkippedStreams()
+        self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
 
@@ -212,7 +216,11 @@ class Calls:
     @property
     def must_end(self) -> bool:
         """Whether ``end()`` has anything to do for a job that has returned."""
-        return bool(self.caught or self.effects or self.steps.divergences.found) or not self._run.is_first
+        divergences = self.steps.divergences
+        return (
+            bool(self.caught or self.effects or divergences.found or divergences.has_unsaved)
+            or not self._run.is_first
+        )
 
     def end(self, error: BaseException | None = None, *, parked_on: Sequence[Wait[object]] = ()) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""

@@ -32,11 +32,11 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import (
     argument_checks,
     forced,
-    inserted_instances,
     path_checks,
     step_retries,
 )
 from django_belay.engine.durable.calls.failed_arguments import Invocation
+from django_belay.engine.durable.calls.new_instances import LOST, find_new_instances
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -50,19 +50,20 @@ from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
 from django_belay.engine.durable.history.arguments import Argument
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.history.fingerprints import fingerprint, fingerprint_argument
 from django_belay.engine.durable.history.hidden_state import has_hidden_state
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import Timer
+from django_belay.engine.legacy import lost_keys
 from django_belay.engine.outcomes import delay_after, has_retry_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
+from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch, StepTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.reserved import FAILED, RETRY, STARTED
-from django_belay.records.step_history import Header, join_path, read_value, unwrap
+from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
 from django_belay.registry import JobOptions
 
@@ -141,6 +142,7 @@ class StepCall:
             number = forced.number_step(history, outer, definition.name, arguments)
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
+        self._instances = find_new_instances(attempt, name, objects) if objects else None
         hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
         # The first header is that of the result. The second is for the records that lie inside the call.
         self._header = Header(
@@ -409,24 +411,41 @@ class StepCall:
         if self._has_only_default_attempts():
             return
         before = recorded.arguments or {}
+        ignored = self._definition.ignored | self._align_instances(recorded)
         now = self._header.arguments or {}
         differences = argument_checks.list_differences(self._objects, recorded)
+        differences = [(parameter, name) for parameter, name in differences if parameter not in ignored]
         mismatched = [
             parameter
             for parameter, hash_name in differences
             if argument_checks.is_mismatch(self._attempt, self._objects[parameter], hash_name, self._name)
         ]
-        for parameter in sorted({*before, *now} - self._definition.ignored):
+        for parameter in sorted({*before, *now} - ignored):
             if before.get(parameter) != now.get(parameter) or parameter in mismatched:
                 argument = self._objects.get(parameter)
-                lost_key = argument and inserted_instances.find_problem(argument)
-                advice = f"{lost_key} {inserted_instances.CURE}" if lost_key else _COMPUTE_IN_STEP
+                lost_key = argument and lost_keys.find_problem(argument)
+                advice = f"{lost_key} {lost_keys.CURE}" if lost_key else _COMPUTE_IN_STEP
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{advice} "
                 )
         for parameter, _ in differences:
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
             self._calls.diverge(problem, f"{_COMPUTE_IN_STEP} {_GUARD_CHANGE}")
+
+    def _align_instances(self, recorded: Header) -> set[str]:
+        """Make new instances comparable with the record. Return the parameters for which that is impossible."""
+        if self._instances is None:
+            return set()
+        holders = {key: one for key, one in self._objects.items() if one.instances}
+        if recorded.instances is None:  # An earlier release made the call, without restoring anything.
+            return set(holders) if self._instances.has_restored else set()
+        needs_keys = recorded.arguments != self._header.arguments or recorded.call in self._history.steps
+        if needs_keys and self._instances.restore_generated_keys(recorded):
+            fingerprints = {key: fingerprint_argument(key, one.value) for key, one in holders.items()}
+            for header in (self._header, self._inner_header):
+                header.arguments = {**(header.arguments or {}), **fingerprints}
+                header.hashes = {key: one.hashes for key, one in self._objects.items() if one.hashes}
+        return set()
 
     def _has_only_default_attempts(self) -> bool:
         """Return whether the call would have no record without ``STEP_DEFAULTS``, so that its arguments may change."""
@@ -439,6 +458,8 @@ class StepCall:
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
     def _note_effects(self, result: object) -> None:
+        if self._instances:
+            self._header.instances = self._inner_header.instances = self._instances.finish()
         if self._objects:
             effects = {key: argument.find_effects(result) for key, argument in self._objects.items()}
             effects = {key: found for key, found in effects.items() if found}
@@ -520,6 +541,10 @@ class StepCall:
         self._steps.skip(self._name)
 
     def _replay(self) -> Any:
+        if self._instances:
+            steps = self._history.steps
+            record = steps.get(FAILED + self._name) or steps.get(self._name) or self._find_repeat()
+            self._instances.restore(read_header(record) if record else None)
         header = self._history.calls.get(self._header.position)
         if header and header.effects:
             argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)
@@ -563,6 +588,9 @@ class StepCall:
                 self._retry_in_new_run("its queue's rate limit has no room", services.clock.now())
         self._owes_queue_units = False
         self._attempt_started_s = self._run.elapsed_s
+        if self._instances:
+            self._header.instances = self._inner_header.instances = self._instances.start()
+            self._header.has_restored = self._inner_header.has_restored = self._instances.has_restored
 
     def _note_nested_error(self, error: Exception) -> None:
         if self._outer.step and self._attempt.services.options.step_defaults:
@@ -621,12 +649,21 @@ class StepCall:
 
     def _encode(self, value: Any) -> Any:
         try:
-            return self._header.wrap(self._codec.encode(value))
+            return self._wrap(self._codec.encode(value))
         except JsonError as error:
             raise envelope.EnvelopeError(
                 f"The result of step {self._name!r} does not match its return annotation: "
                 f"value{error.short_path}: {error.message}"
             ) from None
+
+    def _wrap(self, value: Any) -> Any:
+        """Add the header to a result, without the fields of instances if they would make the record too large."""
+        if self._header.instances:
+            try:
+                envelope.encode(self._header.wrap(value), limit=self._attempt.services.options.max_step_bytes)
+            except (StepTooLarge, envelope.EnvelopeError):
+                self._header.instances = LOST
+        return self._header.wrap(value)
 
     def _decode(self, data: Any) -> Any:
         try:

@@ -69,6 +69,8 @@ class Argument:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
         watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
+        instances: The model instances in the argument, including those of watched objects and of model forms.
+        restored_fields: The fields that a replay restores, by the ID of their instance. See ``calls/new_instances.py``.
         keyless: The model instances that have no primary key, although they are not new.
         hashes: The hashes to store with the call, by name.
         streams: The files and iterators that the step can use through the argument.
@@ -81,6 +83,8 @@ class Argument:
         self.containers: list[Snapshot] = []
         self.watched: list[Snapshot] = []
         self.hashed: list[object] = []
+        self.instances: list[Any] = []
+        self.restored_fields: Mapping[int, Collection[str]] = {}
         self._unsaved: list[Any] = []
         self.streams: list[Stream] = []
         with suppress(Exception):  # An argument that is too deep or unreadable is only partly checked.
@@ -89,6 +93,9 @@ class Argument:
             self._visit(value, ())
         self._new = [one for one in self._unsaved if one.pk is None and one._state.adding]
         self.keyless = [one for one in self._unsaved if not one._state.adding]
+        self.update_hashes()
+
+    def update_hashes(self) -> None:
         self._hashes_before = self.compute_hashes()
         was_passed = any(hasattr(instance._state, _PASSED_TO_STEP) for instance in self._unsaved)
         was_changed = any(id(item) in _changed_by_steps for item in self.hashed)
@@ -97,6 +104,7 @@ class Argument:
     def _visit(self, value: Any, parents: tuple[int, ...]) -> None:
         if self.django.is_unsaved(value):
             self._unsaved.append(value)
+            self.instances.append(value)
             return
         if is_hashed(value, self.django):
             self.hashed.append(value)
@@ -116,8 +124,12 @@ class Argument:
         """Look at a part of the argument that is not plain data."""
         if is_model(value):
             _saved[value._state] = {}
+            self.instances.append(value)
             self._watch(value)
             return
+        instance = self.django.get_form_instance(value)
+        if is_model(instance):
+            self.instances.append(instance)
         streams = find_streams(value)
         if streams:
             self.streams += streams
@@ -126,6 +138,8 @@ class Argument:
 
     def _watch(self, value: object) -> None:
         self.watched.append(Snapshot(value, self.read_attributes(value)))
+        if not is_model(value):
+            self.instances += filter(is_model, read_attributes(value).values())
 
     def read_items(self, value: Any) -> dict[Any, Any] | None:
         return read_items(value)
@@ -200,10 +214,11 @@ class Argument:
         if is_model(value) and value.pk is None:  # The step has deleted it.
             return []
         saved = _saved.get(value._state, {}) if is_model(value) else {}
+        restored = self.restored_fields.get(id(value), ())
         names = []
         for name, item in self.read_attributes(value).items():
             is_public = type(name) is str and not name.startswith("_")
-            if _is_same(item, before.get(name)) or not is_public:
+            if _is_same(item, before.get(name)) or not is_public or name in restored:
                 continue
             new_fingerprint = fingerprint(vars(value).get(name))
             # A replay does without these changes: it can load the value again, or the value is not data.
@@ -232,7 +247,7 @@ class Argument:
         if "inserted_all_but" not in effects:
             return []
         still_new = set(effects["inserted_all_but"])
-        return [instance for index, instance in enumerate(self._new) if index not in still_new]
+        return [one for index, one in enumerate(self._new) if index not in still_new and one.pk is None]
 
     def _is_client(self, value: object) -> bool:
         """Return whether an object is a client, because it holds more than data. This is slow, so call it last."""

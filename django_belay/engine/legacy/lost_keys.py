@@ -1,4 +1,4 @@
-"""Remember the new model instances that a step saved in an earlier run. A replay leaves them without a primary key."""
+"""Remember the new model instances that a replayed step saved, if its record lacks their keys, as those of 1.1 do."""
 
 from __future__ import annotations
 

@@ -1,0 +1,114 @@
+"""The record of the fields that a step set on new model instances.
+
+Instances are numbered in the order of the step's arguments. A field's values are stored as *runs* of
+``[first instance, count, value, increment]``, so the keys of a ``bulk_create()`` are just ``[[0, 1000, 501, 1]]``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+Runs: TypeAlias = list[list[Any]]
+
+#: Takes the place of a value that is not stored.
+OMITTED: Final = object()
+_DECODERS: Final[dict[str, Callable[[Any], object]]] = {
+    "omitted": lambda _: OMITTED,
+    "json": json.loads,
+    "UUID": UUID,
+    "Decimal": Decimal,
+    "datetime": datetime.fromisoformat,
+    "date": date.fromisoformat,
+    "time": time.fromisoformat,
+    "timedelta": lambda count: timedelta(microseconds=count),
+}
+
+
+@dataclass(kw_only=True)
+class InstanceFields:
+    """What a replay needs to restore the instances of one call.
+
+    Attributes:
+        models: A hash of the instances' models, in order.
+        data: A hash of the data that tells the instances apart, in order.
+        keys: The primary keys that a default such as ``uuid4`` gave them before the call, by field.
+        changes: The values that they had afterwards, by field.
+        unchanged: The hash of each omitted field that the step didn't set, but that has a callable default.
+    """
+
+    models: str = ""
+    data: str = ""
+    keys: dict[str, Runs] = field(default_factory=dict)
+    changes: dict[str, Runs] = field(default_factory=dict)
+    unchanged: dict[str, str] = field(default_factory=dict)
+
+    def dumps(self) -> str:
+        return json.dumps({key: value for key, value in vars(self).items() if value}, separators=(",", ":"))
+
+    @classmethod
+    def loads(cls, text: str | bytes) -> InstanceFields:
+        return cls(**json.loads(text))
+
+
+def encode_runs(values: Iterable[tuple[int, object]], limit: int) -> Runs | None:
+    """Encode the value of each numbered instance. Return ``None`` if that takes more than about ``limit`` bytes."""
+    runs: Runs = []
+    for index, value in values:
+        encoded = _encode(value)
+        if not (runs and _extend(runs[-1], index, encoded)):
+            runs.append([index, 1, encoded, 0])
+            limit -= len(ascii(runs[-1]))
+            if limit < 0:
+                return None
+    return runs
+
+
+def _extend(run: list[Any], index: int, value: Any) -> bool:
+    start, count, first, increment = run
+    if index != start + count or type(value) is not type(first):
+        return False
+    if type(value) is int and count == 1:
+        run[3] = value - first
+    elif value != (first + count * increment if increment else first):
+        return False
+    run[1] += 1
+    return True
+
+
+def decode_runs(runs: Runs) -> Iterator[tuple[int, object]]:
+    for start, count, first, increment in runs:
+        for offset in range(count):
+            if isinstance(first, list):
+                yield start + offset, _DECODERS[first[0]](first[1])
+            else:
+                yield start + offset, first + offset * increment if increment else first
+
+
+def has_omitted(runs: Runs) -> bool:
+    omitted = _encode(OMITTED)
+    return any(run[2] == omitted for run in runs)
+
+
+def _encode(value: Any) -> object:
+    cls = type(value)
+    if value is None or issubclass(cls, (str, int, float)):
+        return value
+    if cls is timedelta:
+        return ["timedelta", value // timedelta.resolution]
+    if issubclass(cls, (dict, list)):
+        try:
+            text = json.dumps(value)
+        except (TypeError, ValueError, RecursionError):
+            return _encode(OMITTED)
+        if json.loads(text) == value:
+            return ["json", text]
+    for known in (datetime, UUID, Decimal, date, time):
+        if issubclass(cls, known):
+            return [known.__name__, str(value)]
+    return ["omitted", None]
