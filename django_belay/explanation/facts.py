@@ -56,6 +56,7 @@ from .failed_children import list_generations
 from .handled_errors import read_handled_error, read_steps
 from .requests import find_prompts, unanswered_requests
 from .states import count_states, count_unfinished, read_most_urgent, split_ready, with_display_state
+from .timers import find_awaited_rate, find_timer
 from .times import get_now
 from .values import MAX_INTERNAL_BYTES
 
@@ -140,6 +141,14 @@ class JobFacts:
         jobs = Job.objects.using(self.job._state.db).filter(pk=self.job.pk)
         errors = jobs.values_list(step_errors(), flat=True).first()
         return errors[-1] if errors else {}
+
+    @cached_property
+    def timer(self) -> str | None:
+        return find_timer(self.job)
+
+    @cached_property
+    def awaited_rate(self) -> str | None:
+        return find_awaited_rate(self.job)
 
     def read_prompts(self, names: Iterable[str]) -> dict[str, str]:
         """Return the prompt of each name that is the ID of an approval request, if payloads may be read."""

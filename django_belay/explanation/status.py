@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import cached_property
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -23,8 +24,7 @@ from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
 from .states import count_unfinished
 from .style import Style
-from .suggestions import advise
-from .timers import find_awaited_rate, find_timer
+from .suggestions import Advice, advise
 from .times import format_elapsed, format_relative, is_infinite
 
 
@@ -37,8 +37,14 @@ class StatusSummary:
     def __init__(self, facts: JobFacts, style: Style) -> None:
         self.facts, self.style = facts, style
         self.job, self.now = facts.job, facts.now
-        self.advice = advise(facts, style)
-        self.obstacle = describe_obstacle(facts, style)
+
+    @cached_property
+    def advice(self) -> Advice:
+        return advise(self.facts, self.style)
+
+    @cached_property
+    def obstacle(self) -> str:
+        return describe_obstacle(self.facts, self.style)
 
     def get_messages(self) -> list[str]:
         """Return the status messages, most important first."""
@@ -83,7 +89,7 @@ class StatusSummary:
     def _describe_delay(self, due: datetime) -> str:
         """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
         when = self._when(due)
-        timer = find_timer(self.job)
+        timer = self.facts.timer
         steps = self.facts.step_error.get("steps")
         if timer and timer.startswith(RETRY):
             steps = [timer.removeprefix(RETRY).rpartition(":")[0]]
@@ -93,7 +99,7 @@ class StatusSummary:
         # The end of a sleep is not the due time if the job was rescheduled, and is unreadable if another SDK stored it.
         if timer or self.job.display_state == "sleeping":
             return self.style.format(_("Sleeping until {when}."), when=when)
-        rate = None if self.job.display_state == "retrying" else find_awaited_rate(self.job)
+        rate = None if self.job.display_state == "retrying" else self.facts.awaited_rate
         if rate:
             text = _("Waiting until {when} for rate limit {name}.")
             return self.style.format(text, when=when, name=self.style.name(rate))

@@ -53,7 +53,12 @@ def find_awaited_rate(job: Job) -> str | None:
     last = steps.filter(WAITS_AND_WORK).order_by("-seq").values_list("name", flat=True).first()
     if last is None or not last.startswith(THROTTLED):
         return None
-    value = decode(steps.filter(name=last).values_list("value", flat=True).first())
+    return get_rate_name(steps.filter(name=last).values_list("value", flat=True).first())
+
+
+def get_rate_name(content: bytes | None) -> str | None:
+    """Return the name of the rate limit in the stored value of a throttled call's record."""
+    value = decode(content)
     return value.get("rate") if isinstance(value, dict) else None
 
 
