@@ -392,6 +392,16 @@ class History(Job):
         default_permissions = ()
 
 
+class WorkflowList(Job):
+    """A proxy model that exists only to add the list of workflows and batches to the admin."""
+
+    class Meta:
+        proxy = True
+        verbose_name = _("workflow")
+        verbose_name_plural = _("workflows")
+        default_permissions = ()
+
+
 class Step(ReadOnlyModel):
     """A recorded step of a job, stored in ``belay_steps``."""
 

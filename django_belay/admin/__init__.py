@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from django.contrib import admin
 
-from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue
+from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, WorkflowList
 
 from .approvals import ApprovalAdmin
 from .charts import HistoryAdmin
@@ -16,6 +16,7 @@ from .failures import FailureAdmin
 from .job import JobAdmin
 from .overview.views import OverviewAdmin
 from .queue import QueueAdmin
+from .workflow_list.views import WorkflowListAdmin
 
 
 def register(site: admin.AdminSite) -> None:
@@ -26,6 +27,7 @@ def register(site: admin.AdminSite) -> None:
         (Approval, ApprovalAdmin),
         (History, HistoryAdmin),
         (Job, JobAdmin),
+        (WorkflowList, WorkflowListAdmin),
         (Queue, QueueAdmin),
         (Cron, CronAdmin),
     ):

@@ -19,12 +19,22 @@ from django.utils.translation import gettext as _
 
 from django_belay import conf, db
 from django_belay.exceptions import Unavailable
-from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, ReadOnlyModel
+from django_belay.models import (
+    Approval,
+    Cron,
+    Failure,
+    History,
+    Job,
+    Overview,
+    Queue,
+    ReadOnlyModel,
+    WorkflowList,
+)
 
 from .urls import bind_to_site, page_url
 
 #: The models that have admin pages, in the order of the navigation row.
-PAGE_MODELS: Final = (Overview, Failure, Approval, History, Job, Queue, Cron)
+PAGE_MODELS: Final = (Overview, Failure, Approval, History, Job, WorkflowList, Queue, Cron)
 
 
 def has_perm(request: HttpRequest, codename: str) -> bool:

@@ -334,6 +334,8 @@ def main() -> None:
             ("failure", "q=keyerror"),
             ("failure", "dismissed=1"),
             ("approval", ""),
+            ("workflowlist", ""),
+            ("workflowlist", "state=unfinished"),
             ("job/add", ""),
             *((f"job/{job_id}/change", "") for job_id in find_samples(dsn)),
         ]

@@ -77,10 +77,10 @@ def journal_site(
     try:
         yield
     finally:
-        _stop_owner(directory / "belay")
+        stop_owner(directory / "belay")
 
 
-def _stop_owner(directory: Path) -> None:
+def stop_owner(directory: Path) -> None:
     from django_belay.storage.journal.rpc.directory import JournalDirectory
 
     if (pid := JournalDirectory(directory).find_owner()) is not None:

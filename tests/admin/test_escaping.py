@@ -34,6 +34,7 @@ def test_names_are_escaped_on_every_page(admin_client: Client) -> None:
         *((reverse(f"admin:belay_{name}_change", args=[HOSTILE]), {}) for name in ("queue", "cron")),
         *((reverse(f"admin:belay_{name}_history", args=[HOSTILE]), {}) for name in ("queue", "cron")),
         (reverse("admin:belay_job_change", args=[parent]), {"_changelist_filters": HOSTILE}),
+        (reverse("admin:belay_workflowlist_changelist"), {}),
         (reverse("admin:belay_job_workflow"), {"id": HOSTILE}),
         (reverse("admin:belay_job_tree", args=[parent]), {}),
     ]

@@ -56,7 +56,7 @@ def test_pages_stay_in_their_site(
 
     with use_theme(theme, sites):
         for path in (
-            *("overview/", "failure/", "approval/", "history/", "job/", "job/?q=nothing"),
+            *("overview/", "failure/", "approval/", "history/", "job/", "job/?q=nothing", "workflowlist/"),
             *(f"job/{failed}/change/", f"job/{failed}/tree/", f"job/workflow/?id={workflow}"),
             *("queue/", "queue/default/change/", "cron/", "cron/add/", "cron/nightly/change/"),
         ):

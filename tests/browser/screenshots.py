@@ -37,6 +37,7 @@ PAGES = {
     "job-waiting": "job/{approval}/change/",
     "tree": "job/{job}/tree/",
     "workflow": "job/workflow/?id={workflow}",
+    "workflows": "workflowlist/",
     "queues": "queue/",
     "schedules": "cron/",
     "schedule": "cron/nightly/change/",

@@ -134,6 +134,7 @@ def test_no_page_waits_for_an_absent_owner(site, is_dedicated):
         ("/admin/belay/job/", 200, WARNING, reason, "shop.fail"),
         (f"/admin/belay/job/{failed_id}/change/", 200, WARNING, "ValueError"),
         ("/admin/belay/approval/", 200, WARNING, "Send the report?"),
+        ("/admin/belay/workflowlist/", 200, WARNING),
         ("/admin/belay/queue/", 503, reason),
         ("/admin/belay/cron/nightly/change/", 503, reason),
         ("replay", 503, reason),

@@ -100,6 +100,18 @@ def was_built(caplog: pytest.LogCaptureFixture) -> bool:
     return any("Built the inspection index" in record.message for record in caplog.records)
 
 
+def test_sql_indexes_that_an_earlier_release_lacked_are_added(
+    journal_store: JournalStore, path: Path
+) -> None:
+    name = "belay_x_jobs_workflow_order_idx"
+    with indexed(journal_store, path):
+        pass
+    with closing(sqlite3.connect(path, isolation_level=None)) as index:
+        index.execute(f"DROP INDEX {name}")
+        with indexed(journal_store, path):
+            wait_until(lambda: index.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [name]).fetchall())
+
+
 def test_index_matches_the_store(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
     work(journal_store, clock)
     with indexed(journal_store, path):

@@ -79,6 +79,11 @@ def test_admin(run):
     assert "20 distinct steps, expanded" in output
 
 
+@pytest.mark.parametrize("storage", ["postgres", "journal"])
+def test_workflow_list(run, storage):
+    assert "10 batches, all unfinished" in run(f"soak.bench.workflow_list --rows 200 --storage {storage}")
+
+
 def test_large_journal(run):
     assert "100 finished jobs, compacted" in run("soak.bench.large_journal --jobs 100 --compact", ROUNDS=1)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, connection, transaction
 from django.db.models import Max, Min
 from django.http import HttpResponse
 from django.test import Client, RequestFactory
@@ -187,6 +187,22 @@ def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> 
         for row in model.objects.exclude(pk=""):
             page = reverse(f"admin:belay_{name}_change", args=[row.pk])
             assert admin_client.get(page).status_code == 200
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("has_indexes", [True, False])
+def test_admin_lists_every_row_as_a_workflow(
+    all_poisons: list[int], admin_client: Client, monkeypatch: pytest.MonkeyPatch, has_indexes: bool
+) -> None:
+    monkeypatch.setattr("django_belay.admin.workflow_list.query._has_indexes", lambda using: has_indexes)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE belay_jobs SET workflow_id = id WHERE workflow_id IS NULL")
+    url = reverse("admin:belay_workflowlist_changelist")
+    while url:
+        page = admin_client.get(url)
+        assert page.context["rows"]
+        url = page.context["next_url"]
 
 
 def test_admin_action_on_all_jobs_reaches_a_valid_job(all_poisons: list[int], admin_client: Client) -> None:

@@ -181,7 +181,7 @@ class IndexFile:
             self._connection.execute(sql)
 
     def create_indexes(self, after_each: Callable[[], None]) -> None:
-        """Create the SQL indexes. Call this after loading the rows."""
+        """Create the SQL indexes that are missing. Call this after loading the rows."""
         for sql in script("lookups"):
             self._connection.execute(sql)
             after_each()

@@ -208,7 +208,9 @@ class Indexer:
                 self._discard_file("the file is corrupt")
                 self._file = IndexFile(self._path)
         if not self._is_current:
-            if not self._catch_up(self._file):
+            if self._catch_up(self._file):
+                self._file.create_indexes(self._check_space)  # An earlier release created fewer.
+            else:
                 self._build(self._file)
             self._is_current = True
         return self._file

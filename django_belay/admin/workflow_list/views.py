@@ -1,0 +1,121 @@
+"""The page that lists workflows and batches."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from django.core.exceptions import BadRequest
+from django.http import HttpRequest, HttpResponse
+from django.utils import timezone
+from django.utils.text import capfirst
+from django.utils.translation import pgettext_lazy
+
+from django_belay._api.formatting import DisplayCount
+from django_belay.admin.base import PageAdmin, has_perm
+from django_belay.admin.formatting import HTML, state_badge, time_tag
+from django_belay.admin.payload import sanitize
+from django_belay.admin.urls import jobs_url, link, page_url
+from django_belay.contract.state import TERMINAL
+from django_belay.explanation.headlines import Headline, read_headlines
+from django_belay.explanation.states import get_urgency
+from django_belay.explanation.times import format_relative, get_now
+from django_belay.fields import EARLIEST, LATEST
+from django_belay.models import Job, ReadOnlyModel
+
+from .query import FILTERS, ListedWorkflow, Position, read_page
+
+_FILTER_LABELS: Final = {
+    "": pgettext_lazy("workflows", "All"),
+    "unfinished": pgettext_lazy("workflows", "Unfinished"),
+    "failed": pgettext_lazy("workflows", "With failed jobs"),
+}
+
+
+class WorkflowListAdmin(PageAdmin):
+    """A summary of the jobs that the site's job list shows to the user, by workflow."""
+
+    list_per_page = 25
+
+    def has_view_permission(self, request: HttpRequest, obj: ReadOnlyModel | None = None) -> bool:
+        site = self.admin_site
+        return site.is_registered(Job) and site.get_model_admin(Job).has_view_permission(request)
+
+    def page_view(self, request: HttpRequest) -> HttpResponse:
+        self.require_view_permission(request)
+        state, before, now = request.GET.get("state", ""), _parse_position(request), get_now()
+        if state not in FILTERS:
+            raise BadRequest("The state must be 'unfinished' or 'failed'.")
+        jobs = self.admin_site.get_model_admin(Job).get_queryset(request)
+        workflows, older = read_page(jobs, state=state, before=before, size=self.list_per_page)
+        awaited = [job_id for workflow in workflows for job_id in _get_awaited_ids(workflow)]
+        headlines = read_headlines(
+            awaited, using=jobs.db, now=now, style=HTML, with_payloads=has_perm(request, "view_job_payload")
+        )
+        return self.render_page(
+            request,
+            "workflow_list",
+            capfirst(str(self.opts.verbose_name_plural)),
+            rows=[_build_row(workflow, headlines, now) for workflow in workflows],
+            filters=[(label, _list_url(name), name == state) for name, label in _FILTER_LABELS.items()],
+            first_url=_list_url(state) if before != Position() else "",
+            next_url=_list_url(state, before=older.inserted_at.isoformat(), id=older.workflow_id)
+            if older
+            else "",
+        )
+
+
+def _list_url(state: str, **query: str) -> str:
+    return page_url("workflowlist_changelist", state=state or None, **query)
+
+
+def _parse_position(request: HttpRequest) -> Position:
+    if "before" not in request.GET:
+        return Position()
+    workflow_id = request.GET.get("id", "")
+    try:
+        before = datetime.fromisoformat(request.GET["before"])
+    except ValueError:
+        raise BadRequest("The page is invalid.") from None
+    if timezone.is_naive(before):
+        before = timezone.make_aware(before, timezone.get_default_timezone())
+    if "\0" in workflow_id or not EARLIEST <= before <= LATEST:
+        raise BadRequest("The page is invalid.")
+    return Position(before.astimezone(UTC), workflow_id)
+
+
+def _get_awaited_ids(workflow: ListedWorkflow) -> list[int]:
+    """Return one member per unfinished state. Held members wait for the others, so they matter only on their own."""
+    examples = workflow.examples
+    states: list[str] = [state for state in ("awaiting", "paused", "running", "ready") if state in examples]
+    return [examples[state] for state in states or ["held"] if state in examples]
+
+
+def _build_row(workflow: ListedWorkflow, headlines: Mapping[int, Headline], now: datetime) -> dict[str, Any]:
+    (inserted_at, workflow_id), counts = workflow.position, workflow.counts
+    awaited = [headlines[job_id] for job_id in _get_awaited_ids(workflow) if job_id in headlines]
+    return {
+        "id": sanitize(workflow_id),
+        "workflow": link(workflow_id, page_url("job_workflow", id=workflow_id)),
+        "enqueued": time_tag(format_relative(inserted_at, now), inserted_at),
+        "is_finished": workflow.is_finished,
+        "done": _add([count for state, count in counts.items() if state in TERMINAL]),
+        "total": _add(list(counts.values())),
+        "states": [
+            (str(counts[state]), state_badge(state), jobs_url(workflow=workflow_id, state=state))
+            for state in sorted(counts, key=get_urgency)
+        ],
+        "awaited": [
+            (link(_get_label(job), page_url("job_change", job.pk)), sentence) for job, sentence in awaited
+        ],
+    }
+
+
+def _get_label(job: Job) -> str:
+    """Return a member's name, unless it has none or only the number that a batch gives it."""
+    return job.wf_name if job.wf_name and not job.wf_name.isdigit() else str(job)
+
+
+def _add(counts: list[DisplayCount]) -> DisplayCount:
+    return DisplayCount(sum(counts), has_more=any(count.has_more for count in counts))
