@@ -25,7 +25,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.shared_compensations import copy_compensations, list_undone_steps
+from django_belay.records.shared_compensations import copy_compensations, find_split_step, list_undone_steps
 from django_belay.records.step_history import described_steps, find_marked_step, read_header, without_until
 
 _MAX_CHOICES: Final = 30
@@ -60,23 +60,26 @@ def cut_history(
 ) -> tuple[str | None, list[Step]]:
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``.
 
-    Without a name or ``force``, the point is the first step whose undo has started, if there is one.
+    Without ``force``, a step that has an undo is kept whole or not at all.
     """
-    earlier = steps
-    undone = [] if name is not None or force else list_undone_steps(steps)
-    if undone:
-        points = list_points(job, steps)
-        name = min(undone, key=lambda call: points[call])
-        earlier = _list_earlier(steps, points[name])
-        if any(is_work(step.name) for step in earlier):  # A handler may have undone that work too.
+    if name is None:
+        name = None if force else _find_default_point(job, steps)
+        earlier = steps if name is None else _list_earlier(steps, list_points(job, steps)[name])
+        if name is None or any(
+            is_work(step.name) for step in earlier
+        ):  # A handler may have undone that work.
             _check_can_continue(job, steps)
-    elif name is None:
-        _check_can_continue(job, steps)
     else:
         points = list_points(job, steps)
         name = _resolve(job, points, name)
         # An enclosing step is recorded after its contents, so this drops it too.
         earlier = _list_earlier(steps, points[name])
+        split = find_split_step(steps, earlier, is_running=job.state == "running")
+        if split and not force and job.state != "succeeded":
+            raise InvalidInput(
+                f"This fork would keep a part of step {split!r}, which job {job.id} undoes as a whole. Fork from "
+                f"{split!r}. If the results of its inner steps hold after its undo, pass force=True or --force."
+            )
     recorded = {step.name for step in earlier}
     # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
     unfinished = {call for call in _approvals(earlier) if recorded.isdisjoint((call, FAILED + call))}
@@ -87,6 +90,19 @@ def cut_history(
                 recorded.difference_update(described_steps(step))
     kept = [step for step in earlier if step.name in recorded and _is_kept(step, recorded)]
     return name, copy_compensations(job.id, steps, kept, force=force)
+
+
+def _find_default_point(job: Job, steps: Sequence[Step]) -> str | None:
+    """Return the first step whose undo has started, or that has an undo and would be kept only in part."""
+    points = list_points(job, steps)
+    name = min(list_undone_steps(steps), key=lambda call: points[call], default=None)
+    while job.state != "succeeded":
+        end = len(steps) if name is None else points[name]
+        split = find_split_step(steps, _list_earlier(steps, end), is_running=job.state == "running")
+        if split is None or points[split] >= end:
+            break
+        name = split
+    return name
 
 
 def _check_can_continue(job: Job, steps: Sequence[Step]) -> None:

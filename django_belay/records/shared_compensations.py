@@ -12,7 +12,7 @@ whichever of them is aborted last. If one of them succeeds, they never run.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import Final
@@ -32,6 +32,7 @@ from django_belay.records.compensations import (
     is_work,
     list_compensations,
     list_declarations,
+    list_standing,
 )
 from django_belay.records.reserved import ABORT, AWAIT, FAILED, SHARING
 from django_belay.records.step_history import Header, described_steps, read_header, read_value
@@ -39,6 +40,8 @@ from django_belay.records.step_history import Header, described_steps, read_head
 #: The prefixes of the records that list compensations. Each ends with the ID of the job that has or had them.
 SHARED: Final = SHARING + "job:"
 RELEASED: Final = SHARING + "released:"
+#: The step that lists the compensations that an aborted job may claim, because all of their jobs had released them.
+UNHELD: Final = SHARING + "unheld"
 #: The prefix of the ID of the job that runs a compensation.
 OWNER: Final = SHARING + "owner:"
 #: The step that lists the declarations that an aborted job's own cleanup runs, if it has shared any.
@@ -96,6 +99,25 @@ def list_undone_steps(steps: Sequence[Step]) -> list[str]:
     declarations = _match_declarations(steps, steps).values()
     calls = (find_undone_step(step.name) for step, is_withdrawn in declarations if not is_withdrawn)
     return list(filter(None, calls))
+
+
+def find_split_step(steps: Sequence[Step], kept: Sequence[Step], *, is_running: bool) -> str | None:
+    """Return a step whose undo applies, or is about to, and of which a fork would keep only some inner steps."""
+    declarations = list_standing(steps) if is_running else list_compensations(steps)
+    repeated = {find_undone_step(one.name) for one in declarations} - {
+        one.name.removeprefix(FAILED) for one in kept
+    }
+    return next(
+        (call for step in kept if is_work(step.name) for call in _get_parents(step) if call in repeated), None
+    )
+
+
+def list_heirs(steps: Sequence[Step], kept: Collection[Step]) -> list[int]:
+    """Return the jobs that may run an undo of an aborted job that its fork, whose history is ``kept``, lacks."""
+    left = {identify(one) for one in list_compensations(steps) if find_undone_step(one.name)}
+    left -= {identify(one) for one in list_compensations(kept)}
+    ids = (find_shared_id(name) for name, shared in merge_lists(steps).items() if shared & left)
+    return list(filter(None, ids))
 
 
 def leaves_undo(job_id: int, steps: Sequence[Step], kept: Sequence[Step]) -> bool:
@@ -160,8 +182,9 @@ def find_trailing(names: Sequence[str]) -> str | None:
 
 def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str, tuple[Step, bool]]:
     """Map the records in ``kept`` that the fork inherits to their entries in ``list_declarations()``."""
+    outcomes = {step.name.removeprefix(FAILED) for step in kept}
     # The steps that the fork does not run again from their start.
-    reused = {step.name.removeprefix(FAILED) for step in kept}
+    reused = set(outcomes)
     for step in kept:
         if any(is_work(name) and name in reused for name in described_steps(step)):
             reused.update(_get_parents(step))
@@ -173,7 +196,7 @@ def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str
             continue  # A step that starts again does new work, and declares its own compensation.
         latest, is_withdrawn = declarations[call]
         undone = find_undone_step(call)
-        if undone and not (undone in reused and (is_withdrawn or latest.name in to_run)):
+        if undone and not (undone in outcomes and (is_withdrawn or latest.name in to_run)):
             continue
         # A version from a rolled-back try stands for the latest, unless the fork runs that try's steps again.
         if step.name == latest.name or reused.issuperset(read_value(step).get(BLOCK_KEY, ())):

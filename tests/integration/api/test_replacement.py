@@ -1,19 +1,24 @@
 """A fork that replaces its original starts once that job has stopped and has undone the rest of its work."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_belay import Budget, Cost, client, signals, step
 from django_belay._api.enqueue import insert_rows
 from django_belay._api.fork import prepare_fork
 from django_belay.db import storage_for_client
+from django_belay.engine.durable.cleanup.ownership import take_compensations
 from django_belay.exceptions import Fail, InvalidInput
+from django_belay.records.shared_compensations import RELEASED
+from django_belay.storage.base import NewStep
 from django_belay.testing import drain
+from tests.behaviour.concurrency import wait_until_blocked
 from tests.integration.api import programs
 from tests.integration.api.programs import (
     ado,
@@ -93,6 +98,71 @@ def test_replaced_job_cannot_go_on(clock):
     with pytest.raises(InvalidInput, match="has been replaced"):
         insert_rows([row], clock.now(), history=history, replaces=original.id)
     assert len(list(client.list_jobs())) == 2
+
+
+@pytest.mark.postgres
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_only_one_of_two_concurrent_replacements_is_stored(is_cancelled, rolls_back):
+    original, errors = start(trip), []
+    if is_cancelled:
+        original.cancel()
+
+    def replace():
+        try:
+            original.fork("book#2", replace=True)
+        except InvalidInput as error:
+            errors.append(error)
+        finally:
+            connection.close()
+
+    rival = threading.Thread(target=replace)
+    with transaction.atomic():
+        first = original.fork("book#2", replace=True)
+        rival.start()
+        wait_until_blocked(connection.connection, rival)
+        transaction.set_rollback(rolls_back)
+    rival.join()
+    [fork] = [one for one in client.list_jobs() if one.id != original.id]
+    assert (fork.id == first.id, "has been replaced" in str(errors)) == (not rolls_back, not rolls_back)
+    assert (finish(fork), done) == ("succeeded", ["a", "b", "release b", "b", "finally"])
+
+
+def test_undo_is_not_lost_if_two_sweepers_find_a_replaced_job(clock):
+    storage, original = storage_for_client().storage, start(trip)
+    fork = original.fork(replace=True)
+    fork.cancel()
+
+    class Overtaken:
+        """A sweeper that stalls until another has done its work, and the fork has released the undos."""
+
+        get_steps = storage.get_steps
+
+        def put_step(self, job_id, record, now):
+            if record.name == f"{RELEASED}{original.id}":
+                take_compensations(storage, original.id, now)
+                storage.put_step(fork.id, NewStep(name=f"{RELEASED}{fork.id}", value=record.value), now=now)
+            return storage.put_step(job_id, record, now=now)
+
+    take_compensations(Overtaken(), original.id, clock.now())
+    drain()
+    assert done.count("release a") == 1
+
+
+@pytest.mark.parametrize("replace", [False, True])
+def test_fork_waits_for_an_earlier_job_that_still_has_the_undo(replace):
+    first = deploy(lambda ctx: [book("a"), ctx.wait_signal("go")]).using(budget=Budget(usd="0.5")).enqueue()
+    drain()
+    [cleanup] = cleanup_jobs()
+    second = first.fork(budget=Budget(usd=5)).fork(replace=True)
+    drain()
+    assert second.refresh().job.await_name == "go"
+    second.cancel()
+    third = second.fork("book", replace=replace)
+    assert finish(third) == "awaiting"
+    cleanup.retry(budget=Budget(usd=5))
+    assert (finish(third), done) == ("succeeded", ["a", "release a", "a"])
 
 
 def test_succeeded_job_is_not_replaced():

@@ -245,6 +245,31 @@ def test_fork_starts_at_the_first_undone_step():
     assert (finish(original.fork()), done) == ("succeeded", ["a", "b"])
 
 
+def test_fork_cannot_start_inside_a_step_that_will_be_undone():
+    original = start(lambda ctx: [book("a", lambda: [do(1), do(2)]), ctx.wait_signal("go")])
+    with pytest.raises(InvalidInput, match="Fork from 'book#1'"):
+        original.fork("book#1/do#2", replace=True)
+    assert finish(original.fork("book#1/do#2", replace=True, force=True)) == "succeeded"
+    assert done == ["a", 1, 2, "release a", "a", 2]
+
+
+@pytest.mark.parametrize(("function", "then"), [(reserve, ["release a?", "a", 1]), (book, ["a"])])
+def test_default_fork_repeats_all_of_an_unfinished_step_if_it_is_undone(function, then):
+    original = start(lambda ctx: function("a", lambda: [do(1), ctx.wait_signal("go")]))
+    assert (finish(original.fork(replace=True)), done[2:]) == ("succeeded", then)
+
+
+def test_default_fork_repeats_all_of_a_step_that_may_still_finish():
+    forks = []
+    start(
+        lambda ctx: [
+            book("a", lambda: [do(1), forks or forks.append(client.fork(ctx.id, replace=True))]),
+            do(2),
+        ]
+    )
+    assert (finish(forks[0]), done) == ("succeeded", ["a", 1, "release a", "a", 1, 2])
+
+
 def test_fork_keeps_a_caught_failure_that_was_not_undone():
     def main(ctx):
         with suppress(ConnectionError):

@@ -16,6 +16,7 @@ from django_belay.exceptions import Cancel, Fail, JobNotFound
 from django_belay.records.lines import get_serial_key
 from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
 from django_belay.records.reserved import CHILD, STOPPED
+from django_belay.records.shared_compensations import list_heirs
 
 #: How often a fork looks again at a job that may end without a signal, and at one that needs a person.
 _POLL = timedelta(seconds=5)
@@ -65,6 +66,7 @@ def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
         return
     if not original.is_replaced:
         yield from _iter_cleanups(attempt, job)
+        yield from _iter_shared_cleanups(attempt, job)
         return
     if job.state == "succeeded":
         raise Cancel(f"job {job.id} succeeded before this fork could replace it")
@@ -72,6 +74,7 @@ def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
         if not is_terminal(member.state):
             yield member
         yield from _iter_cleanups(attempt, member)
+    yield from _iter_shared_cleanups(attempt, job)
     if original.may_have_undone(attempt.services.storage.get_steps(job.id), attempt.steps.history.steps):
         raise Fail(
             f"Job {job.id} reached a cleanup or a call of ctx.on_abort() while it was being replaced, so it may "
@@ -108,6 +111,15 @@ def _iter_cleanups(attempt: Attempt, job: Job) -> Iterator[Job]:
         is_dismissed = cleanup.state == "failed" and cleanup.errors[-1].get("dismissed")
         if not (is_dismissed or storage.find_signal([job_scope(job_id)], STOPPED)):
             yield cleanup
+
+
+def _iter_shared_cleanups(attempt: Attempt, job: Job) -> Iterator[Job]:
+    """Yield the cleanup jobs of the other jobs to which ``job`` may have left the undo of work that runs again."""
+    steps = attempt.services.storage.get_steps(job.id)
+    for job_id in list_heirs(steps, attempt.steps.history.steps.values()):
+        heir = None if job_id == job.id else _find_job(attempt, job_id)
+        if heir:
+            yield from _iter_cleanups(attempt, heir)
 
 
 def _find_job(attempt: Attempt, job_id: int) -> Job | None:

@@ -15,6 +15,7 @@ from django_belay.records.shared_compensations import (
     RELEASED,
     SHARED,
     TO_RUN,
+    UNHELD,
     find_shared_id,
     identify,
     list_held,
@@ -47,7 +48,9 @@ def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Ste
     # Read again after writing. Of two jobs that do this at the same time, at least one then sees the other.
     histories = _read_histories(storage, job_id)
     held = list_held(merge_lists(chain(*histories.values())))
-    free = [identity for identity in calls if identity not in held]
+    # Two sweepers may do this for the same job. Neither may claim what the other has left to another job.
+    agreed = put(job_id, UNHELD, [identity for identity in calls if identity not in held])
+    free = [identity for identity in calls if identity in agreed]
     owned = [calls[identity] for identity in free if put(min(histories), OWNER + identity, job_id) == job_id]
     put(job_id, TO_RUN, owned)
     return list_owned(storage.get_steps(job_id))
