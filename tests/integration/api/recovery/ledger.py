@@ -34,6 +34,9 @@ class Story:
         abort = Cancellation.handled_by(row.kind, row.unique_key)
         return abort and abort.job_id
 
+    def get_order(self, job_id):
+        return job_id and self.get_row(job_id).input["order"].partition(".")[0]
+
     def name(self, job_id):
         if job_id is None:
             return "a worker"
@@ -51,11 +54,7 @@ class Story:
 
     def summarize(self, job_id):
         """Return the events of a job's order, which includes its forks, children and cleanup jobs."""
-
-        def get_order(job_id):
-            return job_id and self.get_row(job_id).input["order"].partition(".")[0]
-
-        return [text for subject, text in self.events if get_order(subject) == get_order(job_id)]
+        return [text for subject, text in self.events if self.get_order(subject) == self.get_order(job_id)]
 
 
 class Ledger(Story):
@@ -63,10 +62,16 @@ class Ledger(Story):
 
     def __init__(self):
         super().__init__()
-        self.retried = set()
+        self._retried = set()
         self._references, self._charges = {}, {}
         self._undone, self._withdrawn = defaultdict(set), set()
         self._turns = defaultdict(list)
+
+    def note_fork(self, original, fork_id, *, replace):
+        """The rules of ``ctx.on_abort()`` are the same for every fork."""
+
+    def note_retry(self, job_id):
+        self._retried.add(self.get_aborted(job_id) or job_id)
 
     def name_charge(self, idempotency_key):
         return self._references.setdefault(idempotency_key, f"charge {len(self._references) + 1}")
@@ -119,7 +124,7 @@ class Ledger(Story):
             state = client.get_row(turns[-1]).state
             has_left = state in ("succeeded", "failed", "cancelled", "held")
             self.require(has_left, job_id, f"overlapped {self.name(turns[-1])}, which was {state}")
-        if (aborted := self.get_aborted(job_id)) in turns and aborted not in self.retried:
+        if (aborted := self.get_aborted(job_id)) in turns and aborted not in self._retried:
             latest = next(other for other in reversed(turns) if not self.get_aborted(other))
             self.require(latest == aborted, job_id, f"was overtaken by {self.name(latest)}")
         turns.append(job_id)

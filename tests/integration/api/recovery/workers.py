@@ -25,7 +25,7 @@ class Worker(threading.Thread):
     Attributes:
         is_busy: Whether it has paused in the middle of an attempt.
         is_calm: Whether to inject nothing, so that the remaining jobs can finish.
-        unprotected_job: The job whose latest work has no compensation yet. The manual says that a crash can leave
+        unprotected_job: The job whose latest work awaits its ``on_abort()``. The manual says that a crash can leave
             such work behind, so the run doesn't die until its next ``hazard()``.
     """
 
@@ -86,10 +86,15 @@ class Worker(threading.Thread):
         return not self.is_calm and self._random.random() < self._rates[event]
 
     def pause_or_die(self, where):
+        if self.is_dead:  # Another task of the run has died.
+            raise LeaseLost
         # A paused transaction would block everyone else on SQLite.
         if not connection.in_atomic_block and self._happens("pause"):
             self.ledger.tell(self.job_id, f"pauses {where}")
             self._wait_for_turn()
+        self.maybe_die(where)
+
+    def maybe_die(self, where):
         if not self.unprotected_job and self._happens("crash"):
             self.ledger.tell(self.job_id, f"DIES {where}")
             self.is_dead = True
@@ -105,7 +110,7 @@ class Worker(threading.Thread):
 
 
 class MortalStorage:
-    """Lets a worker pause or die before each write. A dead worker stores nothing while its stack unwinds."""
+    """Lets a worker pause or die before each write, and die after a step's. It then stores nothing more."""
 
     def __init__(self, storage, worker):
         self._storage, self._worker = storage, worker
@@ -121,6 +126,8 @@ class MortalStorage:
             elif name in ("ack", "insert_jobs"):
                 self._worker.pause_or_die(f"before {name}()")
             result = attribute(*args, **kwargs)
+            if name == "put_step" and not args[1].name.startswith("$"):
+                self._worker.maybe_die(f"after it records {args[1].name}")
             if name == "ack_and_claim" and result[1].jobs:
                 self._worker.job_id = result[1].jobs[0].id
             return result
