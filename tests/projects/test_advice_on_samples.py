@@ -30,6 +30,7 @@ def test_first_advice_is_true(mode, postgres_server, tmp_path, pytestconfig):
         "PYTHONPATH": path,
         "PYTHONDONTWRITEBYTECODE": "1",
     }
+    env["PYTHONHASHSEED"] = "0"  # One program iterates over a set.
     command = [sys.executable, "-m", "tests.projects.follow_advice", "--mode", mode, "--json", "runs"]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
