@@ -18,13 +18,14 @@ from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
 
+from .advice import Advice
 from .errors import MISMATCHES, get_last_error, has_error, is_backing_off
 from .facts import MAX_LISTED, JobFacts
 from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
 from .states import count_unfinished
 from .style import Style
-from .suggestions import Advice, advise
+from .suggestions import advise
 from .times import format_elapsed, format_relative, is_infinite
 
 
