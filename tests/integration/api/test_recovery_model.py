@@ -12,7 +12,7 @@ import pytest
 from django_belay.engine import outcomes
 from django_belay.testing import _drain, simulated_time
 from tests.integration.api.recovery.simulations import SagaSimulation, Simulation
-from tests.integration.api.recovery.workers import get_mortal_storage
+from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
 
 QUICK_SEEDS, FULL_SEEDS = 3, 30
 
@@ -30,6 +30,7 @@ def list_seeds():
 @pytest.mark.parametrize("simulation_class", [Simulation, SagaSimulation], ids=["on_abort", "undo"])
 def test_recovery_never_makes_things_worse(simulation_class, seed, monkeypatch):
     monkeypatch.setattr(_drain, "storage_for_drain", get_mortal_storage)
+    monkeypatch.setattr("asgiref.sync.CurrentThreadExecutor", LockstepExecutor)
     monkeypatch.setattr(outcomes, "random", random.Random(seed))  # The jitter of backoffs.
     with simulated_time() as clock:
         simulation = simulation_class(seed, clock)

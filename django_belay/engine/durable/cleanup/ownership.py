@@ -41,7 +41,7 @@ def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Ste
     histories = _read_histories(storage, job_id)
     lists = merge_lists(chain(*histories.values())) | {f"{RELEASED}{job_id}": set(calls)}
     for pk, history in histories.items():
-        for name in lists.keys() - {step.name for step in history}:
+        for name in sorted(lists.keys() - {step.name for step in history}):
             with suppress(JobNotFound):
                 put(pk, name, sorted(lists[name]))
 

@@ -159,7 +159,7 @@ def child(reference):
 
 def locked(reference):
     try:
-        return hold(reference) + wait(reference)
+        return hold(f"{reference}a") + charge(f"{reference}b") + wait(reference)
     finally:
         unlock()
 

@@ -91,15 +91,17 @@ class Simulation:
                 worker.advance()
         self.clock.advance(120)
 
-    def fork(self):
+    def fork(self, original=None):
         # A job that is between its work and the declaration has no compensation that a fork could take over.
         unprotected = {worker.unprotected_job for worker in self.workers}
-        original = self.random.choice(self.list_forkable())
+        original = original or self.random.choice(self.list_forkable())
         steps = storage_for_client().storage.get_steps(original.id)
-        if original.id in unprotected or not steps or self.forks == MAX_FORKS:
+        if original.id in unprotected or not steps or self.forks >= MAX_FORKS:
             return
         points = [*list_points(original.job, steps), None]
         [point] = self.random.choices(points, range(1, len(points) + 1))  # Later points keep more.
+        if "two_seats_in_block" in original.job.input["plan"] and "insert_and_declare" in (point or ""):
+            return  # A limit of on_abort(): the kept seat makes a rollback keep the other seat's compensation.
         with patch.object(fork, "prepare_fork", self.prepare_fork_slowly):
             self.fork_order(original, point, self.random.choice([None, PLENTY]))
 
@@ -123,7 +125,7 @@ class Simulation:
         """Let the workers move after a fork has read its original, and before it is stored."""
         prepared = prepare_fork(*args, **kwargs)
         for _ in range(self.random.choice([0, 0, 2])):
-            self.work()
+            self.random.choice(self.workers).advance()
         return prepared
 
     def retry(self):
@@ -186,7 +188,7 @@ class SagaSimulation(Simulation):
 
     def enqueue(self, order):
         choice = self.random.choice
-        job, parts = sagas.travel, sagas.SYNC_PARTS
+        job, parts = sagas.travel, [*sagas.SYNC_PARTS, sagas.locked]
         if self.random.random() < 0.3:
             job, parts = sagas.atravel, [*sagas.ASYNC_PARTS, sagas.atomic_seat, sagas.mixed_block]
         plan = [part.__name__ for part in self.random.sample(parts, choice([2, 3]))]
@@ -198,6 +200,15 @@ class SagaSimulation(Simulation):
         """Leave out children, whose forks have no parent."""
         roots = [one for one in self.list_orders() if one.job.parent_id is None]
         return self.list_latest(roots) if self.is_careful else roots
+
+    def work(self):
+        """Often fork a job while it is in the middle of an attempt."""
+        super().work()
+        running = [worker.job_id for worker in self.workers if worker.job_id]
+        if running and self.random.random() < 0.3:
+            for original in self.list_forkable():
+                if original.id in running:
+                    self.fork(original)
 
     def list_latest(self, handles):
         return list({one.job.input["order"]: one for one in handles if one.job.parent_id is None}.values())

@@ -1,8 +1,10 @@
 """Workers that take turns with the test, so that a seed decides where each run pauses, fails or dies."""
 
 import threading
+from concurrent.futures import wait
 from contextlib import nullcontext
 
+from asgiref.current_thread_executor import CurrentThreadExecutor
 from django.db import connection, connections
 
 from django_belay.db import storage_for_drain
@@ -133,6 +135,15 @@ class MortalStorage:
             return result
 
         return call if callable(attribute) else attribute
+
+
+class LockstepExecutor(CurrentThreadExecutor):
+    """Stops an async job's event loop during each synchronous call, so that its tasks take turns in a fixed order."""
+
+    def submit(self, *args, **kwargs):
+        future = super().submit(*args, **kwargs)
+        wait([future], TIMEOUT_S)
+        return future
 
 
 def get_mortal_storage():
