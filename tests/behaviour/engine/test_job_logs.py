@@ -62,6 +62,8 @@ def spy(store, name, **options):
 
 
 def test_log_spans_attempts_with_one_write_per_run(driver):
+    logger.handlers = [logging.NullHandler()]  # pytest-xdist cannot report a captured surrogate.
+
     @step(name="charge", ignore_args=["login"])
     def charge(amount, api_key, login):
         logger.warning("charging \0\ud800")
