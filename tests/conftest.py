@@ -7,6 +7,7 @@ restart it without affecting other workers.
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import random
 from collections.abc import Iterator
@@ -180,3 +181,14 @@ def belay_wakeups(request: pytest.FixtureRequest) -> bool:
 def _forget_requests() -> None:
     """Keep one test's HTTP requests from making this a web process for the next."""
     db.serves_requests.clear()
+
+
+@pytest.fixture
+def remove_log_handler():
+    """Remove the handler of ``JOB_LOGS`` after the test."""
+    from django_belay.engine.execution.log_capture import HANDLER
+
+    yield
+    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
+        if isinstance(logger, logging.Logger):
+            logger.removeHandler(HANDLER)

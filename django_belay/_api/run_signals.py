@@ -10,6 +10,7 @@ from django_belay import signals
 from django_belay._api.enqueue import send_job_enqueued
 from django_belay._api.extension_jobs import find_extension
 from django_belay._compat.django import has_receivers
+from django_belay._compat.sensitive_variables import is_sensitive
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.contract.settlement import is_doomed
@@ -42,6 +43,7 @@ def signal_hooks() -> Hooks:
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
         watch_transactions=watch_transactions,
+        is_sensitive=is_sensitive,
         watch_callbacks=watch_callbacks,
         watch_block=watch_block,
         describe_instance=describe_instance,

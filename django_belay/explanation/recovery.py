@@ -21,7 +21,7 @@ from django_belay.records.fork import cut_history, failed_steps, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.messages import get_first_id
 from django_belay.records.replacement import list_originals
-from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN
+from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN, UNDO
 from django_belay.records.shared_compensations import list_undone
 from django_belay.records.step_history import read_header, unwrap
 
@@ -272,7 +272,9 @@ class Recovery:
                 "A retry alone cannot get the results of its child jobs. Finish them first if that is possible, "
                 "or fork this job from {name} to start new ones."
             )
-            return Advice([*inspect, self._fork(spawn)], [self._format(text, spawn)])
+            is_undone = self._have_undos_run([child.pk for child in self.facts.failed_descendants])
+            suggestions = [self._fork(spawn), *inspect] if is_undone else [*inspect, self._fork(spawn)]
+            return Advice(suggestions, [self._format(text, spawn)])
         retry = self._retry()
         if not retry.with_children:
             return None
@@ -310,6 +312,12 @@ class Recovery:
         ids = [job.pk for job in jobs]
         is_erased = self.facts.jobs.filter(pk__in=ids, input=ERASED).exists()
         return not (is_erased or self._have_steps(ids, cleanup.NOT_RESUMABLE))
+
+    def _have_undos_run(self, ids: Collection[int]) -> bool:
+        """Return whether one of these jobs can never be retried, because its work was undone."""
+        steps = Step.objects.using(self.job._state.db).filter(job_id__in=ids)
+        compensated = steps.filter(name=cleanup.COMPENSATING).values("job_id")
+        return steps.filter(job_id__in=compensated, name__startswith=UNDO).exists()
 
     def _have_steps(self, ids: Collection[int], names: Collection[str]) -> bool:
         return Step.objects.using(self.job._state.db).filter(job_id__in=ids, name__in=names).exists()

@@ -217,7 +217,7 @@ class Tools:
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
         message = "Retried with force through MCP." if force else "Retried through MCP."
         if after_compensations:
-            message += " Its compensations undid nothing."
+            message += " Continued after its compensations."
         return self._report(
             job_ids, results, message, at, cancelled_dependents=[row.id for row in dependents]
         )

@@ -19,12 +19,12 @@ from django_belay.records.compensations import (
     list_standing,
     read_block_results,
 )
-from django_belay.records.step_history import find_marked_step, read_value
+from django_belay.records.step_history import WARNING, find_marked_step, read_value
 
 
 def describe_gaps(job: Job, steps: Sequence[Step]) -> list[str]:
-    gaps = [*_describe_undos(steps), *_describe_rollbacks(steps), *_describe_budget_stop(job, steps)]
-    return list(dict.fromkeys(gaps))
+    warnings = [WARNING + text for text in (*_describe_undos(steps), *_describe_budget_stop(job, steps))]
+    return list(dict.fromkeys([*warnings, *_describe_rollbacks(steps)]))
 
 
 def _describe_undos(steps: Sequence[Step]) -> Iterator[str]:
@@ -62,8 +62,8 @@ def _describe_budget_stop(job: Job, steps: Sequence[Step]) -> Iterator[str]:
             has_gone_on = any(step.name.startswith(COMPENSATION) for step in steps[steps.index(last) :])
             if None in undone and call not in undone and not has_gone_on:
                 yield (
-                    f"Its budget stopped it after step {call!r}, before it could call ctx.on_abort() for that "
-                    "step. If the step's work must be undone, do that by hand, and give the step an undo."
+                    f"Its budget stopped it after step {call!r}, so no later call of ctx.on_abort() was "
+                    "reached. If the step's work must be undone, do that by hand, and give the step an undo."
                 )
 
 

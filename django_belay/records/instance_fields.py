@@ -1,6 +1,6 @@
 """The record of the fields that a step set on new model instances.
 
-Instances are numbered in the order of the step's arguments. A field's values are stored as *runs* of
+Instances are numbered in the order of the step's arguments. A field's values are stored as *ranges* of
 ``[first instance, count, value, increment]``, so the keys of a ``bulk_create()`` are just ``[[0, 1000, 501, 1]]``.
 """
 
@@ -14,7 +14,7 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-Runs: TypeAlias = list[list[Any]]
+Ranges: TypeAlias = list[list[Any]]
 
 #: Takes the place of a value that is not stored.
 OMITTED: Final = object()
@@ -44,8 +44,8 @@ class InstanceFields:
 
     models: str = ""
     data: str = ""
-    keys: dict[str, Runs] = field(default_factory=dict)
-    changes: dict[str, Runs] = field(default_factory=dict)
+    keys: dict[str, Ranges] = field(default_factory=dict)
+    changes: dict[str, Ranges] = field(default_factory=dict)
     unchanged: dict[str, str] = field(default_factory=dict)
 
     def dumps(self) -> str:
@@ -56,33 +56,33 @@ class InstanceFields:
         return cls(**json.loads(text))
 
 
-def encode_runs(values: Iterable[tuple[int, object]], limit: int) -> Runs | None:
+def encode_ranges(values: Iterable[tuple[int, object]], limit: int) -> Ranges | None:
     """Encode the value of each numbered instance. Return ``None`` if that takes more than about ``limit`` bytes."""
-    runs: Runs = []
+    ranges: Ranges = []
     for index, value in values:
         encoded = _encode(value)
-        if not (runs and _extend(runs[-1], index, encoded)):
-            runs.append([index, 1, encoded, 0])
-            limit -= len(ascii(runs[-1]))
+        if not (ranges and _extend(ranges[-1], index, encoded)):
+            ranges.append([index, 1, encoded, 0])
+            limit -= len(ascii(ranges[-1]))
             if limit < 0:
                 return None
-    return runs
+    return ranges
 
 
-def _extend(run: list[Any], index: int, value: Any) -> bool:
-    start, count, first, increment = run
+def _extend(entry: list[Any], index: int, value: Any) -> bool:
+    start, count, first, increment = entry
     if index != start + count or type(value) is not type(first):
         return False
     if type(value) is int and count == 1:
-        run[3] = value - first
+        entry[3] = value - first
     elif value != (first + count * increment if increment else first):
         return False
-    run[1] += 1
+    entry[1] += 1
     return True
 
 
-def decode_runs(runs: Runs) -> Iterator[tuple[int, object]]:
-    for start, count, first, increment in runs:
+def decode_ranges(ranges: Ranges) -> Iterator[tuple[int, object]]:
+    for start, count, first, increment in ranges:
         for offset in range(count):
             if isinstance(first, list):
                 yield start + offset, _DECODERS[first[0]](first[1])
@@ -90,9 +90,9 @@ def decode_runs(runs: Runs) -> Iterator[tuple[int, object]]:
                 yield start + offset, first + offset * increment if increment else first
 
 
-def has_omitted(runs: Runs) -> bool:
+def has_omitted(ranges: Ranges) -> bool:
     omitted = _encode(OMITTED)
-    return any(run[2] == omitted for run in runs)
+    return any(entry[2] == omitted for entry in ranges)
 
 
 def _encode(value: Any) -> object:

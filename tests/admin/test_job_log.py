@@ -8,10 +8,12 @@ from contextlib import suppress
 from io import StringIO
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
+from django.views.decorators.debug import sensitive_variables
 
 from django_belay import client, conf, job, step
 from django_belay.contract.job import Lease
@@ -29,12 +31,9 @@ logger = logging.getLogger("shop.stock")
 
 
 @pytest.fixture(autouse=True)
-def job_logs(settings, monkeypatch):
+def job_logs(settings, monkeypatch, remove_log_handler):
     settings.BELAY = {**settings.BELAY, "JOB_LOGS": True, "ENCRYPTION_KEYS": [bytes(32)]}
     monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
-    factory = logging.getLogRecordFactory()
-    yield
-    logging.setLogRecordFactory(factory)
 
 
 def store_log(claimed, *texts):
@@ -129,3 +128,25 @@ def test_arguments_run_no_queries(django_assert_num_queries):
     with django_assert_num_queries(0):
         text = describe_arguments((lambda one, many, lazy: None, values, {}, ()))
     assert text == "one=<auth.Group 7>, many=<QuerySet>, lazy=<SimpleLazyObject>"
+
+
+def pay(card, amount):
+    raise ValueError
+
+
+async def apay(card, amount):
+    raise ValueError
+
+
+@pytest.mark.parametrize(
+    ("function", "amount"),
+    [
+        (step(sensitive_variables("card")(pay)), "5"),
+        (sensitive_variables()(step(pay)), "***"),
+        (async_to_sync(step(sensitive_variables("card")(apay))), "5"),
+    ],
+)
+def test_sensitive_variables_are_masked(function, amount):
+    handle = job(kind="shop.pay")(lambda: function("4242", 5)).enqueue()
+    drain()
+    assert f"card=***, amount={amount}" in show(handle.id)

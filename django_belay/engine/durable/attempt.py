@@ -270,7 +270,7 @@ class Attempt:
                 yield
         except BaseException as error:
             note_step(error, sequence.parents)
-            log_failure(self.run, sequence.path, error, invocation)
+            log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
             if sequence.header is None and isinstance(error, Exception):
                 note_unrecorded_error(self.run, sequence.path)
             self.steps.untrack_name(sequence.path)

@@ -1,17 +1,15 @@
 """Copy the records that a job logs to its run's log, for ``JOB_LOGS``.
 
-A handler on the root logger would turn off ``logging.lastResort`` and ``basicConfig()``, and would miss loggers that
-do not propagate. Instead, a record factory gives each logger that a job uses a last filter, which accepts every
-record. It sees a record after the logger's own filters, which may drop or redact it.
+The handler comes last on each logger where propagation ends. It therefore sees every record once, and after the
+filters of the project's own handlers, which may redact it.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.engine.durable.concurrency.pools import find_caller
@@ -42,37 +40,47 @@ class _ThreadState(threading.local):
 _thread = _ThreadState()
 
 
+class JobLogHandler(logging.NullHandler):
+    """Libraries such as Celery don't take a ``NullHandler`` for the project's own logging configuration."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        logger, run = logging.getLogger(record.name), active_run()
+        # Python would use its handler of last resort if this one didn't exist.
+        if (
+            logging.lastResort
+            and record.levelno >= logging.lastResort.level
+            and not _has_other_handler(logger)
+        ):
+            logging.lastResort.handle(record)
+        if run and run.log and not (_thread.is_copying or _is_routine(record) or is_own_logger(logger)):
+            try:
+                _thread.is_copying = True
+                run.log.add(_build_message(record))
+            finally:
+                _thread.is_copying = False
+        return True
+
+
+HANDLER: Final = JobLogHandler()
+
+
 def install() -> None:
-    """Add the record factory around the current one, unless that has been done."""
-    factory = logging.getLogRecordFactory()
-    if not isinstance(factory, _RecordFactory):
-        logging.setLogRecordFactory(_RecordFactory(factory))
+    """Put the handler in place before a run, because imports and jobs can configure logging at any time."""
+    for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
+        if not isinstance(logger, logging.Logger):
+            continue
+        is_end = logger is logging.root or not logger.propagate
+        if is_end or HANDLER in logger.handlers:
+            others = [handler for handler in logger.handlers if handler is not HANDLER]
+            handlers = [*others, HANDLER] if is_end else others
+            if handlers != logger.handlers:
+                logger.handlers = handlers  # Another thread may be iterating over the old list.
 
 
-class _RecordFactory:
-    def __init__(self, create: Callable[..., logging.LogRecord]) -> None:
-        self._create = create
-
-    def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = self._create(*args, **kwargs)
-        run = active_run()
-        if run and run.log:
-            logger = logging.getLogger(record.name)
-            if logger.filters[-1:] != [_copy] and not is_own_logger(logger):
-                # Another thread may be iterating over the old list.
-                logger.filters = [*(other for other in logger.filters if other is not _copy), _copy]
-        return record
-
-
-def _copy(record: logging.LogRecord) -> bool:
-    run = active_run()
-    if run and run.log and not _thread.is_copying and not _is_routine(record):
-        try:
-            _thread.is_copying = True
-            run.log.add(_build_message(record))
-        finally:
-            _thread.is_copying = False
-    return True
+def _has_other_handler(logger: logging.Logger) -> bool:
+    if any(handler is not HANDLER for handler in logger.handlers):
+        return True
+    return bool(logger.propagate and logger.parent and _has_other_handler(logger.parent))
 
 
 def _is_routine(record: logging.LogRecord) -> bool:

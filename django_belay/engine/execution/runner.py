@@ -87,7 +87,6 @@ class Runner:
             track_pools()
         self._create_log = None
         if services.options.job_logs:
-            log_capture.install()
             self._create_log = create_log or LogWriter(services.storage, services.clock).open
         self.finisher = Finisher(services, submit)
         self._call = with_middleware(self._call_function, services.options.middleware)
@@ -154,6 +153,7 @@ class Runner:
     def open_log(self, run: Run) -> None:
         """Start to keep the messages that a run logs, if ``JOB_LOGS`` applies to it."""
         if self._create_log and may_keep_log(run):
+            log_capture.install()
             run.log = self._create_log(run)
 
     def perform(self, attempt: Attempt) -> Any:

@@ -16,6 +16,7 @@ from django_belay import Chunk, step
 from django_belay.engine import log_writer
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.durable.calls.failed_arguments import describe_arguments
+from django_belay.engine.execution.log_capture import HANDLER
 from django_belay.exceptions import Unavailable
 from django_belay.logs import JobIdFilter
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Tail
@@ -27,13 +28,9 @@ logger = logging.getLogger("shop.orders")
 
 
 @pytest.fixture(autouse=True)
-def own_logging(monkeypatch):
+def own_logging(monkeypatch, remove_log_handler):
     for name, value in {"propagate": False, "filters": [], "handlers": [logging.NullHandler()]}.items():
         monkeypatch.setattr(logger, name, value)
-    factory = logging.getLogRecordFactory()
-    logging.setLogRecordFactory(logging.LogRecord)
-    yield
-    logging.setLogRecordFactory(factory)
 
 
 @pytest.fixture
@@ -105,16 +102,20 @@ def test_routine_messages_cost_no_storage_call(run, journal_store, caplog):
 
 def test_logging_is_untouched_without_the_setting(journal_store, clock):
     row = Workbench(journal_store, clock).run_once(lambda: logger.warning("hello"))
-    assert read_texts(journal_store, row.id) == logger.filters == []
-    assert logging.getLogRecordFactory() is logging.LogRecord
+    assert read_texts(journal_store, row.id) == []
+    assert HANDLER not in logger.handlers
 
 
-def test_output_and_record_factory_are_kept(run, capsys):
+def test_handler_of_last_resort_still_prints(run, capsys):
     logger.handlers = []
-    logging.setLogRecordFactory(factory := mock.Mock(wraps=logging.LogRecord))
     assert run(lambda: logger.warning("password=%s", "sesame")) == ["password=***"]
     assert capsys.readouterr().err == "password=sesame\n"  # From logging.lastResort.
-    assert factory.called
+
+
+def test_redaction_by_a_filter_of_the_projects_handler_applies(run):
+    logger.addHandler(handler := logging.StreamHandler())
+    handler.addFilter(lambda record: setattr(record, "msg", "redacted"))
+    assert run(lambda: logger.warning("Jane paid")) == ["redacted"]
 
 
 def test_filters_of_the_logger_apply(run):

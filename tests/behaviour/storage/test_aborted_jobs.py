@@ -86,10 +86,9 @@ def test_force_lifts_only_the_marker_of_a_handler(store, clock, action):
     ids = [add_finished(store, clock, FAILED, name, UNDONE) for name in ("work", *CLEANED_UP)]
     assert [result.code for result in store.control(action, ids, now=clock.now())] == [
         None,
-        "undone",
-        "undone",
+        *["undone"] * len(CLEANED_UP),
     ]
-    assert [store.get_steps(pk)[-1].name for pk in ids] == ["$forced:2", UNDONE, UNDONE]
+    assert [store.get_steps(pk)[-1].name for pk in ids] == ["$forced:2", *[UNDONE] * len(CLEANED_UP)]
     mark(store, clock, ids[0], UNDONE)
     assert [step.name for step in store.get_steps(ids[0])] == ["work", "$forced:2", UNDONE]
 

@@ -6,6 +6,7 @@ from decimal import Decimal
 from uuid import uuid4
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group, User
 from django.core.files.base import ContentFile
 from django.core.files.storage import InMemoryStorage
@@ -249,6 +250,23 @@ def test_secrets_are_loaded_from_the_row():
 
     assert (finish(handle := start(main)), done) == ("succeeded", ["top secret"] * 2)
     assert b"top secret" not in read_history(handle)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_async_job_can_read_a_secret_after_a_replay(is_async):
+    def sign_up(user):
+        user.password = "top secret"
+        user.save()
+
+    async def asign_up(user):
+        await sync_to_async(sign_up)(user)
+
+    async def main(ctx):
+        await (step(asign_up) if is_async else sync_to_async(step(sign_up)))(user := User())
+        await ctx.sleep("pause", 1)
+        done.append(user.password)
+
+    assert (finish(start(main)), done) == ("succeeded", ["top secret"])
 
 
 def test_fields_of_an_encrypted_job_are_encrypted():

@@ -139,6 +139,7 @@ def test_each_step_of_a_block_that_rolls_back_has_its_own_outcome():
     fail(main)
     assert done[3:] == ["release both?", "release remote"]
     assert "'book#2' failed, was interrupted or was rolled back" in reported()
+    assert "needs attention" in reported()
 
 
 def test_attempts_with_other_arguments_are_undone_once_and_reported():
@@ -163,15 +164,34 @@ def test_arguments_are_encrypted_with_the_job():
 
 def test_withdrawal_concerns_the_earlier_calls_with_its_arguments():
     def main(ctx):
-        step(lambda: book("a"))()
+        book("a")
         book("b")
-        ctx.withdraw_undo(book, item="a")
+        step(lambda: ctx.withdraw_undo(book, item="a", then=None))()
         book("a")
         ctx.sleep("pause", 5)
         ctx.fail("no")
 
     finish(deploy(main).enqueue(), interrupt=True)
     assert done[3:] == ["release a", "release b"]
+
+
+@step(undo=release, ignore_args=["item"])
+def enroll(item, group=None):
+    if group:
+        group.save()
+    return item
+
+
+def test_withdrawal_tells_calls_apart_by_ignored_and_changed_arguments():
+    def main(ctx):
+        enroll("a", group := Group(name="new"))
+        enroll("b")
+        enroll("c")
+        ctx.sleep("pause", 5)
+        ctx.withdraw_undo(enroll, "a", group)
+        ctx.withdraw_undo(enroll, "b")
+
+    assert (last_error(fail(main)), done) == ("no", ["release c"])
 
 
 def test_withdrawal_of_an_unknown_call_is_an_error():

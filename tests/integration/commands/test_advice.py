@@ -162,6 +162,19 @@ def test_child_that_needs_a_decision_comes_before_its_parent():
         command("belay_jobs", "retry", "--state", "failed", "--children")
 
 
+@step(undo=do)
+def reserve(what): ...
+
+
+def test_parent_of_an_undone_child_is_forked():
+    undone = programs.deploy(
+        lambda: [reserve("seat"), do("pay", flaky=True)], kind="advice.undone", max_attempts=1
+    )
+    handle = start(lambda ctx: ctx.call(undone))
+    assert list_commands(show(handle.id))[0][1] == "fork"
+    assert follow(handle.id) == "succeeded"
+
+
 def test_fork_with_a_copied_failure_starts_new_children():
     fork = start(lambda ctx: ctx.call(child, "needed")).fork()
     assert (finish(fork), follow(fork.id)) == ("failed", "succeeded")

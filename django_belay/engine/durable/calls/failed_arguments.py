@@ -26,6 +26,7 @@ from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_an
 
 #: A step's function, its positional and keyword arguments, and the names in ``ignore_args``.
 Invocation: TypeAlias = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any], Collection[str]]
+IsSensitive: TypeAlias = Callable[[Callable[..., Any], str], bool]
 
 MAX_BYTES: Final = 1_000
 MAX_VALUE_BYTES: Final = 80
@@ -34,19 +35,21 @@ MAX_DEPTH: Final = 2
 _SCALARS: Final = (type(None), bool, float, Decimal, UUID, date, datetime, time, timedelta, PosixPath)
 
 
-def log_failure(run: Run, step: str, error: BaseException, invocation: Invocation) -> None:
+def log_failure(
+    run: Run, step: str, error: BaseException, invocation: Invocation, is_sensitive: IsSensitive
+) -> None:
     """Log the arguments of a step that has any, unless the exception only suspends or stops the job."""
     kind = Timeout if isinstance(error, CancelledError) and run.pending is Timeout else type(error)
     if run.log is None or not issubclass(kind, Exception | Fail | Timeout):
         return
     with suppress(Exception):  # Another thread may be changing an argument.
-        arguments = describe_arguments(invocation)
+        arguments = describe_arguments(invocation, is_sensitive)
         if arguments:
             text = clean_text(f"The step raised {kind.__name__}. Arguments: {arguments}", max_bytes=MAX_BYTES)
             run.log.add(Message("ERROR", "django_belay", clean_text(step, max_bytes=MAX_BYTES), text))
 
 
-def describe_arguments(invocation: Invocation) -> str:
+def describe_arguments(invocation: Invocation, is_sensitive: IsSensitive = lambda *_: False) -> str:
     """Return text such as ``order=<shop.Order 7>, token=***``."""
     function, args, kwargs, ignored = invocation
     parts = []
@@ -55,7 +58,8 @@ def describe_arguments(invocation: Invocation) -> str:
     except (TypeError, ValueError):  # Without their names, any of the positional arguments may be a secret.
         parts = [f"<{type(value).__name__}>" for value in args]
     for name, value in kwargs.items():
-        parts.append(f"{name}={MASK if name in ignored else _describe_named(name, value, 0)}")
+        is_hidden = name in ignored or is_sensitive(function, name)
+        parts.append(f"{name}={MASK if is_hidden else _describe_named(name, value, 0)}")
     return ", ".join(parts)
 
 

@@ -28,9 +28,9 @@ from django_belay.exceptions import InvalidInput
 from django_belay.records.instance_fields import (
     OMITTED,
     InstanceFields,
-    Runs,
-    decode_runs,
-    encode_runs,
+    Ranges,
+    decode_ranges,
+    encode_ranges,
     has_omitted,
 )
 from django_belay.records.step_history import Header
@@ -76,7 +76,11 @@ def find_new_instances(attempt: Attempt, step: str, arguments: Mapping[str, Argu
 
 
 class NewInstances:
-    """The new instances in the arguments of one call."""
+    """The new instances in the arguments of one call.
+
+    Attributes:
+        deferred: Each instance whose omitted fields a replay has left to Django, and their names.
+    """
 
     def __init__(
         self, attempt: Attempt, step: str, arguments: Mapping[str, Argument], instances: list[Any]
@@ -89,6 +93,7 @@ class NewInstances:
             models=fingerprint(",".join(one._meta.model_name for one in instances)),
             data=fingerprint(";".join(one.identity for one in self._followed)),
         )
+        self.deferred: list[tuple[Any, list[str]]] = []
         self._before: list[dict[str, Any]] = []
         self.has_restored = any(one.is_restored for one in self._followed)
         if self.has_restored:
@@ -147,19 +152,19 @@ class NewInstances:
         record.changes, record.unchanged = {}, {}
         for name, values in columns.items():
             if name in secret:
-                runs = None
+                ranges = None
             else:
-                runs = _encode_keys(values) if name in keys else encode_runs(values, room)
-            if runs is None and name not in keys:
-                runs = encode_runs(((index, OMITTED) for index, _ in values), MAX_FIELD_BYTES)
+                ranges = _encode_keys(values) if name in keys else encode_ranges(values, room)
+            if ranges is None and name not in keys:
+                ranges = encode_ranges(((index, OMITTED) for index, _ in values), MAX_FIELD_BYTES)
                 if name not in changed and name not in secret:
-                    record.unchanged[name] = self._hash(name, runs or [])
-            if runs is None:
+                    record.unchanged[name] = self._hash(name, ranges or [])
+            if ranges is None:
                 record.changes = {}
                 return LOST
-            record.changes[name] = runs
-            room -= 0 if name in keys else len(ascii(runs))
-        stored = {name for name, runs in record.changes.items() if not has_omitted(runs)}
+            record.changes[name] = ranges
+            room -= 0 if name in keys else len(ascii(ranges))
+        stored = {name for name, ranges in record.changes.items() if not has_omitted(ranges)}
         restored = dict.fromkeys(map(id, self._instances), stored)
         for argument in self._arguments.values():
             argument.restored_fields = restored
@@ -182,8 +187,8 @@ class NewInstances:
                         not is_same,
                     )
 
-    def _hash(self, name: str, runs: Runs) -> str:
-        return fingerprint([vars(self._instances[index]).get(name) for index, _ in decode_runs(runs)])
+    def _hash(self, name: str, ranges: Ranges) -> str:
+        return fingerprint([vars(self._instances[index]).get(name) for index, _ in decode_ranges(ranges)])
 
     def _dump(self) -> object:
         text = self._record.dumps()
@@ -214,8 +219,8 @@ class NewInstances:
 
     def _set_keys(self, record: InstanceFields) -> None:
         self._follow()
-        for name, runs in record.keys.items():
-            for index, key in decode_runs(runs):
+        for name, ranges in record.keys.items():
+            for index, key in decode_ranges(ranges):
                 loaded, followed = vars(self._instances[index]), self._followed[index]
                 if loaded.get(name) != key:
                     followed.replaced_key, followed.is_restored = loaded.get(name), True
@@ -255,10 +260,10 @@ class NewInstances:
         return record.models == self._record.models and (is_one_per_model or record.data == self._record.data)
 
     def _set_fields(self, record: InstanceFields) -> None:
-        for name, runs in record.changes.items():
-            if name in record.unchanged and record.unchanged[name] == self._hash(name, runs):
+        for name, ranges in record.changes.items():
+            if name in record.unchanged and record.unchanged[name] == self._hash(name, ranges):
                 continue
-            for index, value in decode_runs(runs):
+            for index, value in decode_ranges(ranges):
                 followed = self._followed[index]
                 followed.is_restored = True
                 if value is OMITTED:
@@ -270,8 +275,14 @@ class NewInstances:
             if followed.omitted and not self._django.is_unsaved(instance):
                 for name in followed.omitted:
                     vars(instance).pop(name, None)
+                self.deferred.append((instance, list(followed.omitted)))
                 followed.omitted.clear()
         model_fields.update_related(self._instances, set(record.changes))
+
+    def load_deferred(self) -> None:
+        """Load the deferred fields for async code, where Django cannot do that on access. This blocks."""
+        model_fields.load_fields(self.deferred)
+        self.deferred = []
 
     def _warn_of_omitted(self) -> None:
         for name, step in sorted({item for followed in self._followed for item in followed.omitted.items()}):
@@ -282,6 +293,6 @@ class NewInstances:
         self._attempt.calls.steps.divergences.warn(problem, _CURE)
 
 
-def _encode_keys(values: list[tuple[int, object]]) -> Runs | None:
-    runs = encode_runs(values, MAX_KEY_BYTES)
-    return None if runs is None or has_omitted(runs) else runs
+def _encode_keys(values: list[tuple[int, object]]) -> Ranges | None:
+    ranges = encode_ranges(values, MAX_KEY_BYTES)
+    return None if ranges is None or has_omitted(ranges) else ranges

@@ -22,6 +22,9 @@ from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
 
+from asgiref.sync import sync_to_async
+
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
@@ -153,6 +156,8 @@ class StepCall:
         )
         forced.warn_if_skipped(history, attempt.job, name)
         handlers.note_call(calls, name)
+        if definition.undo:
+            undo.note_call(attempt, definition, self._header, values)
         self._attempt_number = 1
         while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
             self._attempt_number += 1
@@ -532,7 +537,11 @@ class StepCall:
             await asyncio.sleep(cancelled_after_s + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
             return await self._attempt.coordinator.call(self._replay)
-        value = self._replay()
+        try:
+            value = self._replay()
+        finally:
+            if self._instances and self._instances.deferred:
+                await sync_to_async(self._instances.load_deferred)()
         self._calls.simulate_crash()
         return value
 
@@ -545,6 +554,8 @@ class StepCall:
             steps = self._history.steps
             record = steps.get(FAILED + self._name) or steps.get(self._name) or self._find_repeat()
             self._instances.restore(read_header(record) if record else None)
+            if self._run.definition.is_async and not find_running_loop():
+                self._instances.load_deferred()
         header = self._history.calls.get(self._header.position)
         if header and header.effects:
             argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)
@@ -562,6 +573,10 @@ class StepCall:
         repeat = None if self._name in self._history.steps else self._find_repeat()
         if repeat:
             self._history.used.add(repeat.name)
+            if self._definition.undo:
+                undo.note_call(
+                    self._attempt, self._definition, replace(self._header, call=repeat.name), self._values
+                )
             return self._decode(envelope.decode(repeat.value))
         recorded = self._steps.look_up(self._name)
         assert recorded is not None

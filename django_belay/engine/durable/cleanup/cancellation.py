@@ -82,7 +82,7 @@ from django_belay.records.cleanup import (
 from django_belay.records.compensations import DECLARED, BlockResult, read_block_results
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
-from django_belay.records.reserved import CLEANUP, RETRY, STOPPED
+from django_belay.records.reserved import CLEANUP, RETRY, STOPPED, UNDO
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
 
@@ -169,8 +169,9 @@ class Cleanup:
             raise Fail(
                 f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {RETRY_HINT}"
             )
-        self._steps.defers_cancel = NEEDED in records or bool(self._steps.history.undos)
+        self._steps.defers_cancel = NEEDED in records
         if DECLARED in records:
+            self._steps.defers_cancel |= any(name.startswith(UNDO) for name in records)
             self._end_earlier_blocks()
 
     def _end_earlier_blocks(self) -> None:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import ismethod
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from django_belay.contract.job import Step
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup import compensations, known_steps, stored_arguments
 from django_belay.engine.durable.cleanup.compensations import RESULT
-from django_belay.engine.durable.history.fingerprints import fingerprint, fingerprint_argument
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.compensations import (
     Unfinished,
-    find_undone_step,
-    get_call,
     iter_versions,
     name_undo,
 )
@@ -67,23 +65,19 @@ def declare(
     values = {**_get_defaults(definition), **arguments}
     wanted = {key: value for key, value in values.items() if key in parameters}
     input, data = stored_arguments.encode(attempt.services, undo, (), wanted, path=name, omit=[RESULT])
-    key = _make_key(definition, header.arguments or {})
     call = name_undo(header.call, name)
     # A step that is declared must start, and a cancellation must not come between a later step and a withdrawal.
     steps.defers_cancel = True
     with attempt.run.engine():
-        versions = list(takewhile(steps.find, iter_versions(call)))
-        if versions:
-            latest = read_value(steps.history.steps[versions[-1]])
-            if latest["key"] == key and compensations.decrypt(attempt, latest["arguments"]) == input:
-                return
+        latest = _find_latest(attempt, call)
+        if latest and compensations.decrypt(attempt, read_value(latest)["arguments"]) == input:
+            return
         value = {
             "module": undo.__module__,
             "step": name,
             # Without "input", a worker of an earlier release raises an error instead of ignoring "unfinished".
             "arguments": compensations.encrypt(attempt, input, data),
             "undoes": definition.name,
-            "key": key,
             "unfinished": _get_policy(definition).value,
         }
         compensations.write(attempt, compensations.name_version(attempt, call), value, header.parents)
@@ -100,9 +94,12 @@ def _get_defaults(definition: StepDefinition) -> dict[str, Any]:
     return {one.name: one.default for one in parameters if one.default is not one.empty}
 
 
-def _make_key(definition: StepDefinition, fingerprints: Mapping[str, str]) -> str:
-    """Return a digest that is the same for all calls of a step with the same arguments."""
-    return fingerprint([definition.name, dict(fingerprints)])
+def note_call(
+    attempt: Attempt, definition: StepDefinition, header: Header, arguments: Mapping[str, Any]
+) -> None:
+    """Keep a call that the run makes or replays, so that ``withdraw()`` can find it."""
+    calls = attempt.calls.undoable.setdefault((definition.function, header.parents), {})
+    calls[header.call] = {**_get_defaults(definition), **arguments}
 
 
 def withdraw(
@@ -118,23 +115,35 @@ def withdraw(
             "Pass ctx.withdraw_undo() a step that has an undo, followed by its arguments."
         )
     arguments = read_signature(definition.function).bind(*args, **kwargs).arguments
-    compared = {name: value for name, value in arguments.items() if name not in definition.ignored}
-    key = _make_key(definition, {name: fingerprint_argument(name, value) for name, value in compared.items()})
+    arguments = {**_get_defaults(definition), **arguments}
+    undo = known_steps.require_name(definition.undo, f"Step {definition.name!r}")
     with attempt.calls.durable(), attempt.run.engine():
-        history = attempt.steps.history
-        latest = {get_call(name): name for name in history.undos.get(key, ())}.values()
-        reached = [name for name in latest if name in history.used or find_undone_step(name) in history.used]
-        if not reached and not _has_call_without_undo(attempt, definition, key):
+        calls = [call for call, values in _list_calls(attempt, definition) if _are_equal(values, arguments)]
+        if not calls:
             raise ConfigurationError(
                 f"ctx.withdraw_undo() found no earlier call of {definition.name!r} with these arguments. "
-                "Pass the same arguments as to the step."
+                "If another step made the call, withdraw the undo in that step."
             )
-        for name in reached:
-            compensations.withdraw(attempt, name)
+        for call in calls:
+            declaration = _find_latest(attempt, name_undo(call, undo))
+            if declaration:  # Otherwise the step had no undo when it ran.
+                compensations.withdraw(attempt, declaration.name)
 
 
-def _has_call_without_undo(attempt: Attempt, definition: StepDefinition, key: str) -> bool:
-    """Return whether an earlier run made the call, as it may have before the step had an undo."""
-    headers = attempt.steps.history.calls.values()
-    own = (one for one in headers if one.call.rpartition("#")[0].endswith(definition.name))
-    return any(_make_key(definition, header.arguments or {}) == key for header in own)
+def _list_calls(attempt: Attempt, definition: StepDefinition) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the calls of the job's function and of the steps around the caller. A replay would skip any other."""
+    parents = attempt.calls.sequence.parents
+    for depth in range(len(parents) + 1):
+        yield from list(attempt.calls.undoable.get((definition.function, parents[:depth]), {}).items())
+
+
+def _are_equal(first: dict[str, Any], second: dict[str, Any]) -> bool:
+    try:
+        return first == second
+    except ValueError:  # Two different arrays have no truth value.
+        return False
+
+
+def _find_latest(attempt: Attempt, call: str) -> Step | None:
+    versions = list(takewhile(bool, map(attempt.steps.find, iter_versions(call))))
+    return versions[-1] if versions else None

@@ -51,7 +51,6 @@ class History:
         used: The names that this run has looked up, recorded or skipped.
         linked: The names of the records that belong to ``ctx`` calls inside steps.
         calls: The header of the ``@step`` call at each position.
-        undos: The declarations of undos, by a digest of their steps' names and arguments.
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
         place_markers: The last marker that holds the place of each step that has one.
@@ -65,7 +64,6 @@ class History:
         self.used: set[str] = set()
         self.linked: set[str] = set()
         self.calls: dict[str, Header] = {}
-        self.undos: defaultdict[str, list[str]] = defaultdict(list)
         self.unreached: defaultdict[str, set[str]] = defaultdict(set)
         self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
         # The records in the order in which the job observed them, and the index of each in that list.
@@ -158,8 +156,6 @@ class History:
             self._order[step.name] = len(self._names)
             self._names.append(step.name)
         self.steps[step.name] = step
-        if header and not header.call and step.name.startswith(UNDO):
-            self.undos[read_value(step)["key"]].append(step.name)
         if header and header.holds_place:
             self.place_markers[header.parents[-1]] = step.name
             self._markers.add(step.name)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -10,8 +11,8 @@ from django_belay.records.instance_fields import OMITTED
 from django_belay.utils.masking import is_secret_name
 
 #: The attributes of an instance's ``_state`` are treated as two more fields.
-ADDING: Final = "$adding"
-DATABASE: Final = "$db"
+ADDING: Final = "_state.adding"
+DATABASE: Final = "_state.db"
 
 
 class FieldNames(NamedTuple):
@@ -70,6 +71,18 @@ def set_field(instance: Any, name: str, value: object) -> None:
         instance._state.db = value
     else:
         vars(instance)[name] = value
+
+
+def load_fields(wanted: Iterable[tuple[Any, Sequence[str]]]) -> None:
+    """Load the named fields of instances whose rows exist, with one query for similar instances."""
+    groups = defaultdict(list)
+    for instance, names in wanted:
+        groups[type(instance), instance._state.db, tuple(names)].append(instance)
+    for (model, alias, names), instances in groups.items():
+        rows = model._base_manager.using(alias).only(*names).in_bulk([one.pk for one in instances])
+        for instance in instances:
+            if instance.pk in rows:
+                vars(instance).update({name: vars(rows[instance.pk])[name] for name in names})
 
 
 def list_related(instance: Any) -> Iterator[tuple[Any, Any]]:
