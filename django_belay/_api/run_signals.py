@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from django_belay import signals
 from django_belay._api.enqueue import send_job_enqueued
 from django_belay._api.extension_jobs import find_extension
+from django_belay._compat import django_values
 from django_belay._compat.django import has_receivers
 from django_belay._compat.sensitive_variables import is_sensitive
 from django_belay.contract.job import Job
@@ -44,6 +45,7 @@ def signal_hooks() -> Hooks:
         jobs_enqueued=send_job_enqueued,
         watch_transactions=watch_transactions,
         is_sensitive=is_sensitive,
+        django_values=django_values,
         watch_callbacks=watch_callbacks,
         watch_block=watch_block,
         describe_instance=describe_instance,

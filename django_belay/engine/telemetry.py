@@ -80,6 +80,7 @@ class Hooks:
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
         watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
         is_sensitive: Whether the project has marked a function's parameter, given by name, as a secret.
+        django_values: The functions that read Django's objects in a step's arguments. See ``DjangoValues``.
         watch_block: Follows the end of the calling thread's ``atomic()`` blocks. See ``WatchBlock``.
         describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
         connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
@@ -102,6 +103,7 @@ class Hooks:
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
     watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
     is_sensitive: Callable[[Callable[..., Any], str], bool] = lambda *_: False
+    django_values: Any = None
     watch_block: WatchBlock | None = None
     describe_instance: Callable[[Any], Any] = lambda instance: instance
     load_instance: Callable[[Any], Any] = lambda reference: reference

@@ -94,6 +94,7 @@ SPAWN_INPUT = _step("$nested:$spawn:input:<name>", "A digest of a spawn's kind a
 #: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
 TRANSACTION = _step("$transaction:<step>:<n>", "A step ran inside a transaction.", _HIDDEN)
+SAVED = _step("$saved:<step>:<n>", "The fields that a `ctx.step()` set on new model instances.", _HIDDEN)
 PATCH = _step("$patch:<name>", "The result of `patched()`.")
 CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)
 CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job continued after.", _HIDDEN)

@@ -447,10 +447,15 @@ def test_job_log_has_the_messages_of_a_task_logger(project, isolation):
         import logging
         from celery.utils.log import get_task_logger
 
-        @app.task
-        def speak(item):
+        from celery.signals import worker_process_init
+
+        @worker_process_init.connect
+        def configure(**kwargs):
             logging.getLogger("celery").setLevel("INFO")
             logging.getLogger("celery.task").propagate = False
+
+        @app.task
+        def speak(item):
             get_task_logger(__name__).warning("%s is low", item)
             print(item, "was printed")
     """

@@ -6,15 +6,15 @@ from decimal import Decimal
 from uuid import uuid4
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group, User
 from django.core.files.base import ContentFile
 from django.core.files.storage import InMemoryStorage
-from django.db import connection, models
+from django.db import connection, models, transaction
 from django.forms import modelform_factory
 from django.test.utils import isolate_apps
 
-from django_belay import step
+from django_belay import current_async_context, step
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.calls import step_call
 from django_belay.testing import drain, override_belay
@@ -267,6 +267,41 @@ def test_async_job_can_read_a_secret_after_a_replay(is_async):
         done.append(user.password)
 
     assert (finish(start(main)), done) == ("succeeded", ["top secret"])
+
+
+@pytest.mark.parametrize(
+    "insert",
+    [
+        lambda ctx, group: ctx.step("save", group.save),
+        lambda ctx, group: ctx.step("save", lambda: group.save(), atomic=True),
+        lambda ctx, group: ctx.step("save", lambda rows: len(Group.objects.bulk_create(rows)), [group]),
+        lambda ctx, group: async_to_sync(current_async_context().step)("save", group.asave),
+        lambda ctx, group: step(ignore_args=["row"])(lambda row: row.save())(group),
+    ],
+    ids=["method", "closure", "list", "async", "ignored"],
+)
+def test_instance_that_is_not_a_checked_argument_is_restored(insert):
+    def main(ctx):
+        insert(ctx, group := Group(name="new"))
+        ctx.sleep("pause", 1)
+        do(group.pk)
+
+    assert (finish(start(main), interrupt=True), done, reported()) == (
+        "succeeded",
+        [Group.objects.get().pk],
+        "",
+    )
+
+
+def test_named_step_that_was_rolled_back_restores_its_last_try():
+    def main(ctx):
+        with transaction.atomic():
+            ctx.step("save", (group := Group(name="new")).save)
+            programs.fail_once()
+        ctx.sleep("pause", 1)
+        do(group.pk)
+
+    assert (finish(start(main)), done) == ("succeeded", [Group.objects.get().pk])
 
 
 def test_fields_of_an_encrypted_job_are_encrypted():

@@ -14,15 +14,18 @@ field, which Django loads from the row on access. If neither is possible, the jo
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from asgiref.sync import sync_to_async
+
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.encryption import decrypt, encrypt, is_encrypted
 from django_belay.engine.durable.history import model_fields
 from django_belay.engine.durable.history.arguments import SCALARS, Argument
-from django_belay.engine.durable.history.fingerprints import describe, fingerprint
+from django_belay.engine.durable.history.fingerprints import describe, fingerprint, is_model
 from django_belay.engine.durable.history.model_fields import ADDING, DATABASE, get_names
 from django_belay.exceptions import InvalidInput
 from django_belay.records.instance_fields import (
@@ -62,6 +65,21 @@ class Followed:
     omitted: dict[str, str] = field(default_factory=dict)
 
 
+def select_instances(attempt: Attempt, values: Iterable[Any]) -> dict[str, Argument]:
+    """Examine those of a step's unchecked values that are new instances, or lists that start with one."""
+    django = attempt.services.hooks.django_values
+    selected = []
+    for value in values:
+        first = value[0] if type(value) in (list, tuple) and value else value
+        if (
+            django
+            and is_model(first)
+            and (django.is_unsaved(first) or first._state in attempt.calls.followed)
+        ):
+            selected.append(value)
+    return {"(unchecked)": Argument(selected, django)} if selected else {}
+
+
 def find_new_instances(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> NewInstances | None:
     """Return the unsaved and the followed instances that the arguments hold, directly or through foreign keys."""
     found = {}
@@ -94,6 +112,7 @@ class NewInstances:
             data=fingerprint(";".join(one.identity for one in self._followed)),
         )
         self.deferred: list[tuple[Any, list[str]]] = []
+        self.has_changes = False
         self._before: list[dict[str, Any]] = []
         self.has_restored = any(one.is_restored for one in self._followed)
         if self.has_restored:
@@ -147,6 +166,7 @@ class NewInstances:
                 changed.add(name)
             if model_fields.is_secret(instance, name, value):
                 secret.add(name)
+        self.has_changes = bool(columns)
         keys = {ADDING, DATABASE}.union(*(get_names(one._meta).keys for one in self._instances))
         record, room = self._record, min(MAX_FIELD_BYTES, self._attempt.services.options.max_step_bytes // 4)
         record.changes, record.unchanged = {}, {}
@@ -251,6 +271,8 @@ class NewInstances:
         elif self._matches(record):
             self._set_keys(record)
             self._set_fields(record)
+            if self._attempt.run.definition.is_async and not find_running_loop():
+                self._load_deferred()
         elif record.changes:
             self._warn(self._step, "a later run passed other instances, or passed them in another order")
 
@@ -279,8 +301,13 @@ class NewInstances:
                 followed.omitted.clear()
         model_fields.update_related(self._instances, set(record.changes))
 
-    def load_deferred(self) -> None:
-        """Load the deferred fields for async code, where Django cannot do that on access. This blocks."""
+    async def load_deferred(self) -> None:
+        """Finish a ``restore()`` that ran in an event loop."""
+        if self.deferred:
+            await sync_to_async(self._load_deferred)()
+
+    def _load_deferred(self) -> None:
+        """Load the deferred fields for async code, where Django cannot do that on access."""
         model_fields.load_fields(self.deferred)
         self.deferred = []
 

@@ -22,9 +22,6 @@ from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
 
-from asgiref.sync import sync_to_async
-
-from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
@@ -39,7 +36,7 @@ from django_belay.engine.durable.calls import (
     step_retries,
 )
 from django_belay.engine.durable.calls.failed_arguments import Invocation
-from django_belay.engine.durable.calls.new_instances import LOST, find_new_instances
+from django_belay.engine.durable.calls.new_instances import LOST, find_new_instances, select_instances
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -145,7 +142,10 @@ class StepCall:
             number = forced.number_step(history, outer, definition.name, arguments)
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
-        self._instances = find_new_instances(attempt, name, objects) if objects else None
+        holders = objects
+        if definition.ignored:
+            holders = objects | select_instances(attempt, map(values.get, sorted(definition.ignored)))
+        self._instances = find_new_instances(attempt, name, holders) if holders else None
         hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
         # The first header is that of the result. The second is for the records that lie inside the call.
         self._header = Header(
@@ -540,8 +540,8 @@ class StepCall:
         try:
             value = self._replay()
         finally:
-            if self._instances and self._instances.deferred:
-                await sync_to_async(self._instances.load_deferred)()
+            if self._instances:
+                await self._instances.load_deferred()
         self._calls.simulate_crash()
         return value
 
@@ -554,8 +554,6 @@ class StepCall:
             steps = self._history.steps
             record = steps.get(FAILED + self._name) or steps.get(self._name) or self._find_repeat()
             self._instances.restore(read_header(record) if record else None)
-            if self._run.definition.is_async and not find_running_loop():
-                self._instances.load_deferred()
         header = self._history.calls.get(self._header.position)
         if header and header.effects:
             argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)

@@ -23,6 +23,7 @@ from django_belay.records.reserved import (
     MESSAGE_SIGNAL,
     NESTED,
     PATCH,
+    SAVED,
     SHARING,
     SPAWN,
     SPAWN_INPUT,
@@ -39,7 +40,18 @@ from django_belay.records.step_history import Header, described_steps, read_head
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
-RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, DECLARED, EFFECTS, ENDED, FREE_RETRY, SHARING, THROTTLED, UNDO)
+RUN_DEPENDENT = (
+    ATTEMPT_STEP,
+    CHILDREN_WAIT,
+    DECLARED,
+    EFFECTS,
+    ENDED,
+    FREE_RETRY,
+    SAVED,
+    SHARING,
+    THROTTLED,
+    UNDO,
+)
 _CALLS = select(Place.STEP, Trait.CALL)
 
 

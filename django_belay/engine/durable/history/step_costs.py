@@ -65,6 +65,10 @@ class StepCosts(StepRecords):
         steps = self.history.steps
         return f"{COST}{name}:1" in steps or f"{TRANSACTION}{name}:1" in steps
 
+    def record_detail(self, marker: str, name: str, value: Any) -> None:
+        """Record something about a step that has returned. This never stops the run before the step's own record."""
+        self._write_marker(marker, name, FREE, value)
+
     def _note_cost_error(self, name: str, cause: Exception) -> Fail:
         error = Fail(
             f"The cost of step {name!r} could not be computed ({type(cause).__name__}: {cause}). Its value is "

@@ -1,0 +1,62 @@
+"""Apply ``new_instances`` to ``ctx.step()``. Its value has no header, so the fields get a record of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count, takewhile
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any
+
+from django_belay.engine.durable.calls.new_instances import NewInstances, find_new_instances, select_instances
+from django_belay.records.reserved import SAVED
+from django_belay.records.step_history import Header, read_value
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+    from django_belay.engine.durable.history.steps import StepSpec
+
+
+def find(
+    attempt: Attempt, step: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> NewInstances | None:
+    """Return the new instances that are passed to a function or bound to it, as in ``team.save``."""
+    arguments = select_instances(attempt, [*_iter_bound(function), *args, *kwargs.values()])
+    return find_new_instances(attempt, step, arguments) if arguments else None
+
+
+def _iter_bound(function: object) -> Iterator[object]:
+    if type(function) is MethodType:
+        yield function.__self__
+    elif type(function) is partial:
+        yield from (*_iter_bound(function.func), *function.args, *function.keywords.values())
+    elif type(function) is FunctionType:
+        yield from function.__defaults__ or ()
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                yield cell.cell_contents
+
+
+def watch(attempt: Attempt, spec: StepSpec, instances: NewInstances) -> None:
+    """Record the changes of a step that is about to run, just before its result."""
+    instances.start()
+
+    def record_changes(value: Any) -> Any:
+        fields, earlier = instances.finish(), _list_records(attempt, spec.name)
+        if earlier or instances.has_changes:
+            attempt.steps.record_detail(f"{SAVED}{spec.name}:{len(earlier) + 1}", spec.name, fields)
+        return value
+
+    spec.convert = record_changes
+
+
+def restore(attempt: Attempt, step: str, instances: NewInstances) -> None:
+    """Repeat the changes of a recorded step. Earlier records are those of tries that did not commit."""
+    records = _list_records(attempt, step)
+    if records:
+        instances.restore(Header(instances=read_value(attempt.steps.history.steps[records[-1]])))
+
+
+def _list_records(attempt: Attempt, step: str) -> list[str]:
+    return list(takewhile(attempt.steps.find, (f"{SAVED}{step}:{number}" for number in count(1))))
