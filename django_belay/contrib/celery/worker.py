@@ -24,6 +24,7 @@ from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.monitor import Monitor
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.execution import log_capture
 from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
 from django_belay.extensions import WorkerState
@@ -95,6 +96,8 @@ class Worker:
     def run(self, task: Task, context: JobContext, message: JSON, call: dict[str, Any]) -> JSON:
         if self._is_started and task.name != CHORD_UNLOCK:
             self._initialize_process()
+        if not self._finished_tasks and get_attempt(context).run.log:
+            log_capture.install()  # A receiver of worker_process_init may have just configured logging.
         for variable in set(self._variables) - set(copy_context()):  # A job starts without any.
             variable.set(self._variables[variable])
         runner = TaskRunner(task, context, hostname=_hostname(), monitor=self._monitor)
