@@ -105,7 +105,7 @@ class Groups:
         """Up to ``MAX_GROUPS + 1`` groups. Empty on SQLite, where queries do not need them."""
         if connections[self._using].vendor != "postgresql":
             return ()
-        return [Group(*row) for row in execute(self._using, "list_groups", limit=MAX_GROUPS + 1)]
+        return [Group(*row) for row in read_rows(self._using, "list_groups", limit=MAX_GROUPS + 1)]
 
     @property
     def is_complete(self) -> bool:
@@ -246,7 +246,7 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         groups = [
             group for group in self.groups.rows if all(predicate(group) for predicate in self.plan.groups)
         ]
-        rows = execute(
+        rows = read_rows(
             self.db,
             "list_ids",
             order="ASC" if id_range.ascending else "DESC",
@@ -304,11 +304,11 @@ def _up_to(id_range: IdRange, end: int) -> IdRange:
 
 def _id_at(using: str, timestamp: datetime) -> int:
     field = Job._meta.get_field("inserted_at")
-    [(job_id,)] = execute(using, "find_id_at", at=field.get_db_prep_value(timestamp, connections[using]))
+    [(job_id,)] = read_rows(using, "find_id_at", at=field.get_db_prep_value(timestamp, connections[using]))
     return int(job_id)
 
 
-def execute(using: str, name: str, *, order: str = "", **params: Any) -> list[tuple[Any, ...]]:
+def read_rows(using: str, name: str, *, order: str = "", **params: Any) -> list[tuple[Any, ...]]:
     with connections[using].cursor() as cursor:
         cursor.execute(load_sql(name).replace("{order}", order), params)
         rows: list[tuple[Any, ...]] = cursor.fetchall()

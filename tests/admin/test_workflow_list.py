@@ -253,6 +253,7 @@ def test_a_page_does_not_read_whole_batches(monkeypatch: pytest.MonkeyPatch) -> 
         query.read_page(Job.objects.all(), state="", before=query.Position(), size=25)
     with database.cursor() as cursor:
         if database.vendor == "postgresql":
+            cursor.execute("ANALYZE belay_jobs")  # An earlier test may have analyzed a table of dead rows.
             cursor.execute("SET LOCAL enable_seqscan = off")  # The table is small enough to be hashed.
             cursor.execute(f"EXPLAIN (ANALYZE, FORMAT JSON) {captured[-1]['sql']}")
             assert count_rows(cursor.fetchone()[0][0]["Plan"]) < 100

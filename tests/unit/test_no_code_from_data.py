@@ -62,7 +62,8 @@ SQL = {
     "testing/_interruptions.py:_watch": "an execute wrapper, which passes on the job's own query",
     "_compat/psycopg.py:_exchange": "waits for the packaged SQL files that pipeline.py has sent",
     "admin/job_query.py:_filter_ids": "one of two constant strings",
-    "admin/job_query.py:_execute": "a column name and sort direction defined in the module",
+    "admin/job_query.py:read_rows": "a column name and sort direction defined in the module",
+    "admin/workflow_list/query.py:_read_from_indexes": "a packaged SQL file",
     "db/job_connections/pool.py:inspect": "a module constant",
     "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
     "db/outbox/postponed.py:_insert_after": "an execute wrapper, which passes on the project's own query",
@@ -217,7 +218,7 @@ def test_loggers_escape_their_arguments() -> None:
     assert find_locations(lambda _, node: _called(node) == "getLogger") == {
         "utils/log.py:get_logger", "engine/durable/context/sync_context.py:log", "engine/durable/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
-        "engine/execution/log_capture.py:__call__",  # Adds a filter.
+        "engine/execution/log_capture.py:handle",  # Adds a filter.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/postgres.py:<module>", "contrib/sentry.py:report_worker_errors",
         # These only configure Celery's loggers.

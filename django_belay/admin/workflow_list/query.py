@@ -11,7 +11,7 @@ from django.db import connections
 from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_belay._api.formatting import DisplayCount
-from django_belay.admin.job_query import execute, load_sql
+from django_belay.admin.job_query import load_sql, read_rows
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import Job
@@ -72,7 +72,7 @@ def read_page(jobs: QuerySet[Any], *, state: str, before: Position, size: int) -
 
 
 def _has_indexes(using: str) -> bool:
-    [(exist,)] = execute(using, f"has_workflow_indexes_{connections[using].vendor}")
+    [(exist,)] = read_rows(using, f"has_workflow_indexes_{connections[using].vendor}")
     return bool(exist)
 
 

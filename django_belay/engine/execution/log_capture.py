@@ -11,6 +11,7 @@ import threading
 from contextlib import suppress
 from typing import Final
 
+from django_belay._compat.cpython import list_loggers
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.engine.durable.concurrency.pools import find_caller
 from django_belay.engine.run import active_run
@@ -66,7 +67,7 @@ HANDLER: Final = JobLogHandler()
 
 def install() -> None:
     """Put the handler in place before a run, because imports and jobs can configure logging at any time."""
-    for logger in [logging.root, *logging.root.manager.loggerDict.copy().values()]:
+    for logger in [logging.root, *list_loggers().values()]:
         if not isinstance(logger, logging.Logger):
             continue
         is_end = logger is logging.root or not logger.propagate

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import count, takewhile
-from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
 from django_belay.engine.durable.calls.new_instances import NewInstances, find_new_instances, select_instances
+from django_belay.engine.durable.history.hidden_state import list_bound
 from django_belay.records.reserved import SAVED
 from django_belay.records.step_history import Header, read_value
 
@@ -22,20 +21,9 @@ def find(
     attempt: Attempt, step: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> NewInstances | None:
     """Return the new instances that are passed to a function or bound to it, as in ``team.save``."""
-    arguments = select_instances(attempt, [*_iter_bound(function), *args, *kwargs.values()])
+    inner = list_bound(function.func) if type(function) is partial else ()
+    arguments = select_instances(attempt, [*inner, *list_bound(function), *args, *kwargs.values()])
     return find_new_instances(attempt, step, arguments) if arguments else None
-
-
-def _iter_bound(function: object) -> Iterator[object]:
-    if type(function) is MethodType:
-        yield function.__self__
-    elif type(function) is partial:
-        yield from (*_iter_bound(function.func), *function.args, *function.keywords.values())
-    elif type(function) is FunctionType:
-        yield from function.__defaults__ or ()
-        for cell in function.__closure__ or ():
-            with suppress(ValueError):  # The variable has no value yet.
-                yield cell.cell_contents
 
 
 def watch(attempt: Attempt, spec: StepSpec, instances: NewInstances) -> None:

@@ -97,13 +97,11 @@ def _follow_functions(values: list[object]) -> list[object]:
     return list(found.values())
 
 
-def _list_held(value: Any) -> list[object]:
-    """Return what an object refers to, other than the items of plain data."""
+def list_bound(value: Any) -> list[object]:
+    """Return the values that a callable has without being passed them, such as ``self`` or its closure."""
     cls = type(value)
-    if issubclass(cls, (type, ModuleType, Logger)):
-        return []
-    if cls in (MethodType, BuiltinMethodType):
-        return [value.__self__, *_list_held(value.__self__)]
+    if cls is MethodType:
+        return [value.__self__]
     if cls is partial:
         return [value.func, *value.args, *value.keywords.values()]
     if cls is FunctionType:
@@ -112,6 +110,18 @@ def _list_held(value: Any) -> list[object]:
             with suppress(ValueError):  # The variable has no value yet.
                 variables.append(cell.cell_contents)
         return variables
+    return []
+
+
+def _list_held(value: Any) -> list[object]:
+    """Return what an object refers to, other than the items of plain data."""
+    cls = type(value)
+    if issubclass(cls, (type, ModuleType, Logger)):
+        return []
+    if cls in (MethodType, BuiltinMethodType):
+        return [value.__self__, *_list_held(value.__self__)]
+    if cls in (partial, FunctionType):
+        return list_bound(value)
     attributes = read_attributes(value) | _read_slots(value)
     fields = read_items(value) or {}
     if is_model(value):  # Replace its state with the related instances that it has loaded.
