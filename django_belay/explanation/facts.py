@@ -24,7 +24,7 @@ from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import find_running_step, get_worker_status
 from django_belay.exceptions import BelayError
-from django_belay.failures import stored_jobs
+from django_belay.failures import list_generations, stored_jobs
 from django_belay.inspection.retrying import step_errors
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
@@ -52,7 +52,6 @@ from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import SHARED
 from django_belay.storage.base import Storage
 
-from .failed_children import list_generations
 from .handled_errors import read_handled_error, read_steps
 from .requests import find_prompts, unanswered_requests
 from .states import count_states, count_unfinished, read_most_urgent, split_ready, with_display_state

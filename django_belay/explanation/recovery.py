@@ -3,37 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
 
 from django.utils.translation import gettext as _
 
 from django_belay.contract.actions import Retry
 from django_belay.contract.error_entry import MISMATCH
-from django_belay.contract.job import Step as StepRow
 from django_belay.contract.settlement import DOOMED
-from django_belay.exceptions import InvalidInput
-from django_belay.failures import ERROR_CODES
-from django_belay.models import Step
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import find_undone_step, get_step_name
-from django_belay.records.erasure import ERASED
-from django_belay.records.fork import cut_history, failed_steps, list_points
+from django_belay.records.fork import failed_steps, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.messages import get_first_id
 from django_belay.records.replacement import list_originals
-from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN, UNDO
 from django_belay.records.shared_compensations import list_undone
-from django_belay.records.step_history import read_header, unwrap
 
-from . import handled_errors
+from . import causes, handled_errors
 from .advice import Advice, Suggestion
 from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
 from .facts import MAX_LISTED, JobFacts, is_over_budget
-from .failed_children import read_failed_ids
 from .style import Style
 from .values import decode
-
-_CHILD_ERRORS: Final = ("ChildrenFailed", "JobFailed", "JobCancelled", "BudgetExceeded")
 
 
 class Recovery:
@@ -75,7 +64,11 @@ class Recovery:
         fork = self._fork(recorded)
         # Code that takes another branch could skip work in a fork too.
         has_same_call = recorded is not None and recorded == called == fork.point
-        if has_same_call and self.job.state in Retry.states and not self._may_mismatch_again(fork):
+        if (
+            has_same_call
+            and self.job.state in Retry.states
+            and not causes.may_mismatch_again(self.facts, fork)
+        ):
             text = _(
                 "A retry fails in the same way, unless you revert a change to the code. A fork from {name} uses the "
                 "new arguments, so check that they cover all the remaining work."
@@ -132,8 +125,8 @@ class Recovery:
         if abort is None:
             return None
         original = self.facts.jobs.filter(pk=abort.job_id).only("state").first()
-        is_interrupted = not cleanup.is_compensating(job) and self._have_steps(
-            [abort.job_id], [cleanup.INTERRUPTED]
+        is_interrupted = not cleanup.is_compensating(job) and causes.have_steps(
+            self.facts, [abort.job_id], [cleanup.INTERRUPTED]
         )
         if original is None or original.state not in Retry.states or is_interrupted:
             return Advice([Suggestion("dismiss", job)], [_("This cleanup cannot run again.")])
@@ -177,8 +170,8 @@ class Recovery:
     def _offer_both_ways(self) -> Advice:
         """Advise on a job whose ``ctx.on_abort()`` calls have run, which may or may not have undone anything."""
         handled, names = self._read_other_calls()
-        is_stuck = not handled.can_force if handled else bool(self._find_caught_failure())
-        if not (is_stuck or self._find_lost_spawn()):
+        is_stuck = not handled.can_force if handled else bool(causes.find_caught_failure(self.facts))
+        if not (is_stuck or causes.find_lost_spawn(self.facts)):
             onward = self._retry("retry_compensated", force=bool(handled))
         else:
             onward = self._fork_before_failures(handled)._replace(force=True)
@@ -211,10 +204,12 @@ class Recovery:
         failure = (
             (handled.fork_point or next(iter(handled.calls), None))
             if handled
-            else self._find_caught_failure()
+            else causes.find_caught_failure(self.facts)
         )
-        children = self.facts.failed_descendants if self._needs_children() else ()
-        spawn = self._find_lost_spawn() or self._find_spawn(set(map(get_first_id, children)))
+        children = self.facts.failed_descendants if causes.needs_children(self.facts) else ()
+        spawn = causes.find_lost_spawn(self.facts) or causes.find_spawn(
+            self.facts, set(map(get_first_id, children))
+        )
         points = list_points(self.job, self.facts.history)
         known = [call for call in (*calls, failure, spawn) if call and call in points]
         point = min(known, key=points.__getitem__, default=None)
@@ -227,7 +222,7 @@ class Recovery:
         text = _(
             "It continued after {name} failed. A retry takes the same path, and may end with that error."
         )
-        call = self._find_failure_in([])
+        call = causes.find_failure_in(self.facts, [])
         return [self._format(text, call)] if call else []
 
     def _for_handler(self) -> Advice | None:
@@ -266,13 +261,15 @@ class Recovery:
 
     def _for_children(self) -> Advice | None:
         inspect = [Suggestion("open_children", self.job)] if self.facts.failed_descendants else []
-        spawn = self._find_lost_spawn()
+        spawn = causes.find_lost_spawn(self.facts)
         if spawn:
             text = _(
                 "A retry alone cannot get the results of its child jobs. Finish them first if that is possible, "
                 "or fork this job from {name} to start new ones."
             )
-            is_undone = self._have_undos_run([child.pk for child in self.facts.failed_descendants])
+            is_undone = causes.have_undos_run(
+                self.facts, [child.pk for child in self.facts.failed_descendants]
+            )
             suggestions = [self._fork(spawn), *inspect] if is_undone else [*inspect, self._fork(spawn)]
             return Advice(suggestions, [self._format(text, spawn)])
         retry = self._retry()
@@ -281,56 +278,8 @@ class Recovery:
         text = _("Some of its child jobs did not succeed. Retry them with it.")
         return Advice([retry, *inspect], [text])
 
-    def _find_lost_spawn(self) -> str | None:
-        """Return the first spawn whose results the job needs, but cannot get by a plain retry of its children."""
-        if has_error(self.job, "ChildrenGone", "PayloadErased"):
-            spawns = (step.name for step in self.facts.history if step.name.startswith(SPAWN))
-            return next(spawns, None)
-        if not self._needs_children():
-            return None
-        if self.facts.failed_descendants:
-            ids = {get_first_id(child) for child in self.facts.failed_descendants}
-            return None if self._can_retry_children() else self._find_spawn(ids)
-        if not has_error(self.job, *_CHILD_ERRORS):
-            return None
-        # A fork has only copies of the outcomes of its original's children.
-        copies = (decode(step.value) for step in self.facts.history if step.name.startswith(CHILD))
-        failed = {copy["job_id"] for copy in copies if copy["state"] != "succeeded"}
-        for step in self.facts.history:
-            if step.name.startswith(CHILD_FAILURES):
-                failed.difference_update(read_failed_ids(step.value))
-        return self._find_spawn(failed)
-
-    def _needs_children(self) -> bool:
-        """Return whether the job may have stopped because of its children. It may have wrapped their error."""
-        return has_error(self.job, *_CHILD_ERRORS) or not failed_steps(self.job)
-
-    def _can_retry_children(self) -> bool:
-        jobs = self.facts.failed_descendants
-        if any(needs_code_change(job) or is_over_budget(job) for job in jobs):
-            return False
-        ids = [job.pk for job in jobs]
-        is_erased = self.facts.jobs.filter(pk__in=ids, input=ERASED).exists()
-        return not (is_erased or self._have_steps(ids, cleanup.NOT_RESUMABLE))
-
-    def _have_undos_run(self, ids: Collection[int]) -> bool:
-        """Return whether one of these jobs can never be retried, because its work was undone."""
-        steps = Step.objects.using(self.job._state.db).filter(job_id__in=ids)
-        compensated = steps.filter(name=cleanup.COMPENSATING).values("job_id")
-        return steps.filter(job_id__in=compensated, name__startswith=UNDO).exists()
-
-    def _have_steps(self, ids: Collection[int], names: Collection[str]) -> bool:
-        return Step.objects.using(self.job._state.db).filter(job_id__in=ids, name__in=names).exists()
-
-    def _find_spawn(self, child_ids: set[int]) -> str | None:
-        for step in self.facts.history:
-            ids = decode(step.value) if step.name.startswith(SPAWN) else None
-            if isinstance(ids, list) and not child_ids.isdisjoint(ids):
-                return step.name
-        return None
-
     def _for_caught_failure(self) -> Advice | None:
-        point = self._find_caught_failure()
+        point = causes.find_caught_failure(self.facts)
         if point is None:
             return None
         text = _(
@@ -345,33 +294,6 @@ class Recovery:
             self._retry()._replace(condition="If the error has another cause"),
         ]
         return Advice(both, sentences, is_choice=True)
-
-    def _find_caught_failure(self) -> str | None:
-        """Return the first call whose recorded failure may have led to the job's error."""
-        if self.job.state != "failed" or self.error.get("error") in ERROR_CODES:
-            return None
-        is_childs_error = has_error(self.job, *_CHILD_ERRORS) and self.facts.children.total
-        if is_childs_error or not self.facts.has_caught_failures:
-            return None
-        recorded = {step.name for step in self.facts.history}
-        raised_in = failed_steps(self.job)
-        for name in raised_in:
-            if FAILED + name in recorded:
-                return name
-        return self._find_failure_in(raised_in)
-
-    def _find_failure_in(self, parents: list[str]) -> str | None:
-        """Return the first call whose failure was caught by the innermost of these steps, or else by the job."""
-        for step in self.facts.history:
-            header = read_header(step) if step.name.startswith((FAILED, CHILD_FAILURES)) else None
-            if header is None or [name for name in header.parents if FAILED + name != step.name] != parents:
-                continue
-            if step.name.startswith(CHILD_FAILURES):
-                return self._find_spawn(set(read_failed_ids(step.value)))
-            match unwrap(decode(step.value)):
-                case {"error": _}:  # Otherwise the job cancelled the call.
-                    return step.name.removeprefix(FAILED)
-        return None
 
     def _for_held_key(self, advice: Advice) -> Advice | None:
         job, first = self.job, advice.suggestions[0]
@@ -390,14 +312,14 @@ class Recovery:
         if first.name != "fork" or not self.facts.children.pending:
             return None
         unfinished = self.facts.jobs.children_of(self.job.pk).incomplete().only("meta")[:MAX_LISTED]
-        spawn = self._find_spawn(set(map(get_first_id, unfinished)))
-        if spawn not in {step.name for step in self._list_kept(first)}:
+        spawn = causes.find_spawn(self.facts, set(map(get_first_id, unfinished)))
+        if spawn not in {step.name for step in causes.list_kept(self.facts, first)}:
             return None
         text = _("Its child jobs must finish before it can be forked.")
         return Advice([Suggestion("open_children", self.job)], [*advice.sentences, text])
 
     def _retry(self, name: str = "retry", *, force: bool = False) -> Suggestion:
-        with_children = self._needs_children() and bool(self.facts.failed_descendants)
+        with_children = causes.needs_children(self.facts) and bool(self.facts.failed_descendants)
         return Suggestion(name, self.job, force=force, with_children=with_children)
 
     def _fork(self, point: str | None = None, *, force: bool = False) -> Suggestion:
@@ -406,20 +328,6 @@ class Recovery:
         if point not in points:
             point = min(points, key=points.__getitem__, default=None)
         return Suggestion("fork", self.job, point=point, force=force)
-
-    def _list_kept(self, fork: Suggestion) -> list[StepRow]:
-        try:
-            return cut_history(self.job, self.facts.history, fork.point, force=fork.force)[1]
-        except InvalidInput:
-            return []
-
-    def _may_mismatch_again(self, fork: Suggestion) -> bool:
-        """Return whether a fork would replay the step whose arguments vary: after a wait, or in an earlier call."""
-        kept = {step.name for step in self._list_kept(fork)}
-        dropped = {step.name for step in self.facts.history} - kept
-        same_step = str(fork.point).rpartition("#")[0] + "#"
-        waits = any(name.startswith((AWAIT, SLEEP, SPAWN)) for name in dropped)
-        return waits or any(name.startswith(same_step) for name in kept)
 
     def _format(self, text: str, name: str) -> str:
         return self.style.format(text, name=self.style.name(name))

@@ -27,7 +27,6 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
 from django_belay.explanation.facts import JobFacts
-from django_belay.explanation.failed_children import retry_with_children
 from django_belay.explanation.status import StatusSummary
 from django_belay.explanation.style import Style
 from django_belay.inspection.search import filter_terms, parse_terms
@@ -209,7 +208,9 @@ class Tools:
         at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
         action = Retry(force=force, after_compensations=after_compensations)
         if children:
-            results = [result for pk in dict.fromkeys(job_ids) for result in retry_with_children(action, pk)]
+            results = [
+                result for pk in dict.fromkeys(job_ids) for result in failures.retry_with_children(action, pk)
+            ]
             job_ids += [result.job_id for result in results][:MAX_ROWS]
         else:
             results = failures.retry_now(action, job_ids)

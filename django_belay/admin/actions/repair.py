@@ -34,13 +34,18 @@ from django_belay.contract.names import is_reserved
 from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.explanation.advice import Advice
 from django_belay.explanation.facts import JobFacts, get_running_storage, is_over_budget
-from django_belay.explanation.failed_children import retry_with_children
 from django_belay.explanation.handled_errors import explain, read_handled_error
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.requests import find_prompts, label_step
 from django_belay.explanation.suggestions import advise, suggest_limit
 from django_belay.explanation.timers import would_wait_again
-from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
+from django_belay.failures import (
+    find_cancelled_dependents,
+    find_workflows,
+    report_cancelled_again,
+    retry_now,
+    retry_with_children,
+)
 from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.compensations import find_undone_step, get_step_name, list_compensations

@@ -19,7 +19,6 @@ from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
-from django_belay.explanation.failed_children import list_generations, retry_with_children
 from django_belay.explanation.repeats import list_repeats
 from django_belay.handles import JobHandle
 from django_belay.inspection.retrying import step_errors
@@ -302,11 +301,13 @@ def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Resul
             elif options["dry_run"]:
                 if options.get("children") and handle.state in action.states:
                     wait_for_index()
-                    for child in chain(*reversed(list_generations(failures.stored_jobs(), handle.job.id))):
+                    for child in chain(
+                        *reversed(failures.list_generations(failures.stored_jobs(), handle.job.id))
+                    ):
                         yield _Result(child.pk, "would be done", None, child.state)
                 yield _preview(handle, action.states)
             elif isinstance(action, Retry) and options["children"]:
-                yield from (_to_result(action, one) for one in retry_with_children(action, job_id))
+                yield from (_to_result(action, one) for one in failures.retry_with_children(action, job_id))
             elif isinstance(result := control.apply(action, job_id), Deferred):
                 yield _Result(job_id, "done after commit", None, handle.state)  # In a caller's transaction.
             else:
