@@ -33,7 +33,7 @@ from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
-from django_belay.exceptions import ConfigurationError, SchemaMissing
+from django_belay.exceptions import ConfigurationError, JobNotFound, SchemaMissing
 from django_belay.records import replacement
 from django_belay.records.cleanup import COMPENSATING, REPLACED
 from django_belay.records.compensations import DECLARED
@@ -392,6 +392,10 @@ class PostgresClient:
             marks |= replacement.get_marks(result.job_id) if replaces else {}
             for name, value in marks.items():
                 storage.put_step(original_id, NewStep(name=name, value=value), now=now)
+        if forked_id := replacement.find_original_id(write.jobs[0].meta):
+            link = NewStep(name=f"{replacement.FORKED}{result.job_id}", value=b"null")
+            with suppress(JobNotFound):  # A fork that shares nothing does not need its original.
+                storage.put_step(forked_id, link, now=now)
         params = {"names": [step.name for step in steps], "values": [step.value for step in steps]}
         opened.run("start_fork", {**params, "job_id": result.job_id})
         return [result]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import chain
 from typing import Final
 
 from django_belay.contract.job import Step as StepRow
@@ -33,7 +34,7 @@ def find_lost_spawn(facts: JobFacts) -> str | None:
         return None
     if facts.failed_descendants:
         ids = {get_first_id(child) for child in facts.failed_descendants}
-        return None if can_retry_children(facts) else find_spawn(facts, ids)
+        return find_spawn(facts, ids) if find_blocked_child(facts) else None
     if not has_error(facts.job, *_CHILD_ERRORS):
         return None
     # A fork has only copies of the outcomes of its original's children.
@@ -50,13 +51,19 @@ def needs_children(facts: JobFacts) -> bool:
     return has_error(facts.job, *_CHILD_ERRORS) or not failed_steps(facts.job)
 
 
-def can_retry_children(facts: JobFacts) -> bool:
+def find_blocked_child(facts: JobFacts) -> int | None:
+    """Return the ID of a failed descendant that a plain retry cannot finish, or whose fork does its work."""
     jobs = facts.failed_descendants
-    if any(needs_code_change(job) or is_over_budget(job) for job in jobs):
-        return False
+    if facts.forked_descendant:
+        return int(facts.forked_descendant.job.pk)
     ids = [job.pk for job in jobs]
-    is_erased = facts.jobs.filter(pk__in=ids, input=ERASED).exists()
-    return not (is_erased or have_steps(facts, ids, cleanup.NOT_RESUMABLE))
+    markers = Step.objects.using(facts.job._state.db).filter(job_id__in=ids, name__in=cleanup.NOT_RESUMABLE)
+    blocked = chain(
+        (job.pk for job in jobs if needs_code_change(job) or is_over_budget(job)),
+        facts.jobs.filter(pk__in=ids, input=ERASED).values_list("pk", flat=True),
+        markers.order_by("job_id").values_list("job_id", flat=True),
+    )
+    return next(blocked, None)
 
 
 def have_undos_run(facts: JobFacts, ids: Collection[int]) -> bool:

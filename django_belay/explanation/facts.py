@@ -29,12 +29,12 @@ from django_belay.inspection.retrying import step_errors
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
 from django_belay.records import cleanup, resumption
-from django_belay.records.compensations import DECLARED
+from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.debounce import is_debounced
 from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import HandledError
 from django_belay.records.messages import get_first_id, has_continued
-from django_belay.records.replacement import FOLLOWS, WAITED
+from django_belay.records.replacement import FOLLOWS, FORKED, WAITED
 from django_belay.records.reserved import (
     ANSWER,
     CHILD_FAILURES,
@@ -49,7 +49,7 @@ from django_belay.records.reserved import (
     WAIT_LIST,
 )
 from django_belay.records.shared_budget import get_ancestors
-from django_belay.records.shared_compensations import SHARED
+from django_belay.records.shared_compensations import SHARED, find_holders
 from django_belay.storage.base import Storage
 
 from .handled_errors import read_handled_error, read_steps
@@ -193,6 +193,54 @@ class JobFacts:
         job: Job | None = self.jobs.filter(pk=self.job.await_scope.rpartition(":")[2]).only("state").first()
         return job
 
+    @property
+    def fork_id(self) -> int | None:
+        """The ID of the job's latest fork, which may have been pruned."""
+        ids = (int(name.removeprefix(FORKED)) for name in self.record_names if name.startswith(FORKED))
+        return max(ids, default=None)
+
+    @cached_property
+    def fork(self) -> Job | None:
+        return self.jobs.filter(pk=self.fork_id).only("state").first() if self.fork_id else None
+
+    @cached_property
+    def parent(self) -> JobFacts | None:
+        return self.read_relative(self.job.parent_id)
+
+    @cached_property
+    def forked_descendant(self) -> JobFacts | None:
+        """One of ``failed_descendants`` that has been forked."""
+        steps = Step.objects.using(self.job._state.db).filter(name__startswith=FORKED)
+        steps = steps.filter(job_id__in=[job.pk for job in self.failed_descendants]).order_by("job_id")
+        return self.read_relative(steps.values_list("job_id", flat=True).first())
+
+    def read_relative(self, job_id: int | None) -> JobFacts | None:
+        """Return the facts of another job, with only the annotations that ``Recovery`` needs."""
+        jobs = self.jobs.annotate(is_erased=Q(input=ERASED)).defer("input", "result")
+        job = jobs.filter(pk=job_id).first() if job_id else None
+        return JobFacts(job=job, now=self.now, with_payloads=False) if job else None
+
+    @cached_property
+    def holders(self) -> Mapping[str, int]:
+        """The compensations whose work a fork or the original still relies on, each with that job's ID."""
+        return find_holders(self.job.pk, self.history)
+
+    @cached_property
+    def compensations(self) -> Sequence[str]:
+        """The names of the other compensations, newest first. They run, or ran, when the job is aborted."""
+        if DECLARED not in self.record_names or self.job.is_erased:
+            return []
+        return [step.name for step in list_compensations(self.history) if step.name not in self.holders]
+
+    @property
+    def awaits_compensations(self) -> bool:
+        """Whether the job has stopped, and its compensations are about to start or are running."""
+        if self.job.state not in Retry.states or not self.compensations:
+            return False
+        if self.cleanup_jobs:
+            return not all(job.is_finished for job in self.cleanup_jobs)
+        return cleanup.COMPENSATING not in self.markers
+
     @cached_property
     def has_caught_failures(self) -> bool:
         return bool(self._steps.filter(starts_with((FAILED, CHILD_FAILURES))).exists())
@@ -311,8 +359,8 @@ class JobFacts:
 
     @cached_property
     def record_names(self) -> frozenset[str]:
-        """The names of the records of approval requests, compensations and the cleanup's progress."""
-        wanted = starts_with((REQUEST, DECLARED, SHARED, FOLLOWS, WAITED, *cleanup.NOT_RESUMABLE))
+        """The names of the records of approval requests, compensations, forks and the cleanup's progress."""
+        wanted = starts_with((REQUEST, DECLARED, SHARED, FOLLOWS, FORKED, WAITED, *cleanup.NOT_RESUMABLE))
         return frozenset(self._steps.filter(wanted).values_list("name", flat=True))
 
     @property

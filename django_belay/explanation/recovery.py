@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from django.utils.translation import gettext as _
 
@@ -15,14 +15,12 @@ from django_belay.records.fork import failed_steps, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.messages import get_first_id
 from django_belay.records.replacement import list_originals
-from django_belay.records.shared_compensations import list_undone
 
 from . import causes, handled_errors
 from .advice import Advice, Suggestion
 from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
-from .facts import MAX_LISTED, JobFacts, is_over_budget
+from .facts import MAX_LISTED, MAX_NAME_LOOKUPS, JobFacts, is_over_budget
 from .style import Style
-from .values import decode
 
 
 class Recovery:
@@ -36,10 +34,9 @@ class Recovery:
         dismiss = Suggestion("dismiss", self.job)
         if self.job.is_erased:
             return Advice([dismiss])
-        if cleanup.REPLACED in self.facts.markers:
-            return self._point_to_fork()
         advice = (
             self._for_other_job()
+            or self.for_cleanup_job()
             or self._for_cleanup()
             or self._for_unstarted_fork()
             or self._for_handler()
@@ -49,6 +46,11 @@ class Recovery:
             or self._for_caught_failure()
             or Advice([self._retry(), dismiss], self._describe_path())
         )
+        if self.facts.awaits_compensations and cleanup.COMPENSATING not in self.facts.markers:
+            text = _(
+                "Its compensations are about to start, which changes how it can be finished. Check again afterwards."
+            )
+            advice = advice._replace(sentences=[*advice.sentences, text])
         return self._for_held_key(advice) or self._for_busy_children(advice) or self.check_kind(advice)
 
     def for_code(self) -> Advice | None:
@@ -97,11 +99,6 @@ class Recovery:
             )
         return _("Its code or settings must change, because every attempt raises this error.")
 
-    def _point_to_fork(self) -> Advice:
-        ids = [decode(step.value) for step in handled_errors.read_steps(self.job, name=cleanup.REPLACED)]
-        forks = [Suggestion("open_job", fork) for fork in self.facts.jobs.filter(pk__in=ids).only("state")]
-        return Advice(forks, [_("A fork has replaced it, so it cannot be retried or forked.")])
-
     def _for_unstarted_fork(self) -> Advice | None:
         """Advise on a fork that gave up waiting for its original. Its error says why."""
         if not self.facts.is_unstarted_fork:
@@ -111,8 +108,6 @@ class Recovery:
             other = self.facts.jobs.filter(pk=original.job_id).only("state").first()
             if other is None or not original.is_replaced:
                 continue
-            if other.state == "succeeded":
-                return Advice([Suggestion("open_job", other)])
             if original.may_have_undone(handled_errors.read_steps(other), kept):
                 return Advice([self._fork()])
         return Advice([Suggestion("fork", self.job)]) if self.job.state == "failed" else None
@@ -120,7 +115,7 @@ class Recovery:
     def _for_other_job(self) -> Advice | None:
         job = self.job
         if job.state == "cancelled" and job.workflow_id and self.error.get("reason") == DOOMED:
-            return Advice([Suggestion("open_workflow", job)])
+            return self._for_dependencies()
         abort = cleanup.Cancellation.handled_by(job.kind, job.unique_key)
         if abort is None:
             return None
@@ -132,7 +127,20 @@ class Recovery:
             return Advice([Suggestion("dismiss", job)], [_("This cleanup cannot run again.")])
         return None
 
-    def _for_cleanup(self) -> Advice | None:
+    def _for_dependencies(self) -> Advice:
+        job, names = self.job, self.job.wf_deps or []
+        members = self.facts.jobs.in_workflow(job.workflow_id).filter(wf_name__in=names[:MAX_NAME_LOOKUPS])
+        states = dict(members.order_by("pk").values_list("wf_name", "state"))
+        fatal = Retry.states.difference(job.wf_ignore or ())
+        workflow = Suggestion("open_workflow", job)
+        for name, state in states.items():
+            if state in fatal:
+                return Advice([workflow], [self._format(_("Its dependency {name} did not succeed."), name)])
+        suggestions = [Suggestion("retry", job), workflow] if states.keys() == set(names) else [workflow]
+        return Advice(suggestions, [_("One of its dependencies had failed or been cancelled.")])
+
+    def for_cleanup_job(self) -> Advice | None:
+        """Lead to a cleanup job that has started and has not succeeded."""
         if self.facts.markers.isdisjoint(cleanup.CLEANED_UP):
             return None
         for other in self.facts.cleanup_jobs:
@@ -149,23 +157,47 @@ class Recovery:
             else:
                 continue
             return Advice([Suggestion("open_job", other)], [self._format(text, str(other.pk))])
+        return None
 
-        undone = [find_undone_step(step.name) for step in list_undone(self.facts.history)]
+    def _for_cleanup(self) -> Advice | None:
+        if self.facts.markers.isdisjoint(cleanup.CLEANED_UP):
+            return None
+        undone = [find_undone_step(name) for name in self._list_compensated()]
         can_keep_steps = cleanup.STARTED not in self.facts.markers and not has_error(self.job, *MISMATCHES)
-        if can_keep_steps and any(undone):
+        if can_keep_steps and (any(undone) or self.facts.holders):
             advice = self._fork_after_undo(undone)
         elif can_keep_steps and self.facts.can_resume:
             advice = self._offer_both_ways()
         else:
-            text = _("Its work may have been undone, so it can be forked but not retried.")
-            advice = Advice([self._fork(), Suggestion("dismiss", self.job)], [text])
+            advice = Advice([self._fork(), Suggestion("dismiss", self.job)], self._describe_undone(undone))
         if has_error(self.job, *MISMATCHES):
-            change = _("Its code must change first, unless a deployment caused the error.")
-        elif needs_code_change(self.job):
-            change = self._describe_change()
+            text = _(
+                "A fork runs the current code. Unless a deployment caused the error, that code must change first."
+            )
+            fork = self._fork()._replace(
+                condition="If a deployment caused the error, or you have fixed the code"
+            )
+            return Advice([fork], [*advice.sentences, text])
+        if needs_code_change(self.job):
+            return advice._replace(sentences=[*advice.sentences, self._describe_change()], needs_change=True)
+        return advice
+
+    def _list_compensated(self) -> Sequence[str]:
+        return self.facts.compensations if cleanup.COMPENSATING in self.facts.markers else []
+
+    def _describe_undone(self, undone: Collection[str | None]) -> list[str]:
+        holder = max(self.facts.holders.values(), default=None)
+        if any(undone):
+            text = _("Its work was undone from {name} on, so it can be forked but not retried.")
+            sentences = [self._format(text, list(filter(None, undone))[-1])]
+        elif undone or not holder or cleanup.STARTED in self.facts.markers:
+            sentences = [_("Its work may have been undone, so it can be forked but not retried.")]
         else:
-            return advice
-        return advice._replace(sentences=[*advice.sentences, change], needs_change=True)
+            sentences = [_("It can be forked but not retried.")]
+        if holder:
+            text = _("The compensations that it shares with job {name} have not run.")
+            sentences.append(self._format(text, str(holder)))
+        return sentences
 
     def _offer_both_ways(self) -> Advice:
         """Advise on a job whose ``ctx.on_abort()`` calls have run, which may or may not have undone anything."""
@@ -184,18 +216,26 @@ class Recovery:
     def _fork_after_undo(self, undone: Collection[str | None]) -> Advice:
         handled, names = self._read_other_calls()
         fork = self._fork_before_failures(handled, *undone)
-        text = _("Its work was undone from {name} on, so it can be forked but not retried.")
-        sentence = self._format(text, list(filter(None, undone))[-1])
-        if not names:
-            return Advice([fork, Suggestion("dismiss", self.job)], [sentence])
-        text = _("It also ran {name}. If that undid earlier work, fork the job from the beginning instead.")
-        return self._choose(fork._replace(force=None in undone), names, sentence, self._format(text, names))
+        fork = fork._replace(force=None in undone or bool(self.facts.holders))
+        sentences = self._describe_undone(undone)
+        if names:
+            text = _(
+                "It also ran {name}. If that undid earlier work, fork the job from the beginning instead."
+            )
+            return self._choose(fork, names, *sentences, self._format(text, names))
+        # A job that shares the work and has not been aborted also does the rest of it.
+        holders = self.facts.jobs.filter(pk__in=set(self.facts.holders.values())).exclude(
+            state__in=Retry.states
+        )
+        if holder := holders.only("state").last():
+            return Advice([Suggestion("open_job", holder), fork], sentences)
+        return Advice([fork, Suggestion("dismiss", self.job)], sentences)
 
     def _read_other_calls(self) -> tuple[HandledError | None, str]:
         """Return what a compensated job's handler did, and the names of the calls that may have undone anything."""
         steps = self.facts.history
         handled = find_handled_error(self.job, resumption.without_marker(steps))
-        calls = [get_step_name(step.name) for step in list_undone(steps) if not find_undone_step(step.name)]
+        calls = [get_step_name(name) for name in self._list_compensated() if not find_undone_step(name)]
         calls = list(dict.fromkeys([*(handled.calls if handled else ()), *calls]))
         return handled, ", ".join(calls[:MAX_LISTED]) + (", …" if len(calls) > MAX_LISTED else "")
 
@@ -262,21 +302,34 @@ class Recovery:
     def _for_children(self) -> Advice | None:
         inspect = [Suggestion("open_children", self.job)] if self.facts.failed_descendants else []
         spawn = causes.find_lost_spawn(self.facts)
+        if spawn and self._needs_new_children():
+            text = _(
+                "A retry cannot get the results of its child jobs. Fork this job from {name} to start new ones."
+            )
+            return Advice([self._fork(spawn), *inspect], [self._format(text, spawn)])
         if spawn:
             text = _(
                 "A retry alone cannot get the results of its child jobs. Finish them first if that is possible, "
                 "or fork this job from {name} to start new ones."
             )
-            is_undone = causes.have_undos_run(
-                self.facts, [child.pk for child in self.facts.failed_descendants]
-            )
-            suggestions = [self._fork(spawn), *inspect] if is_undone else [*inspect, self._fork(spawn)]
-            return Advice(suggestions, [self._format(text, spawn)])
+            return Advice([*inspect, self._fork(spawn)], [self._format(text, spawn)])
         retry = self._retry()
         if not retry.with_children:
             return None
         text = _("Some of its child jobs did not succeed. Retry them with it.")
         return Advice([retry, *inspect], [text])
+
+    def _needs_new_children(self) -> bool:
+        """Return whether a child is gone, or could only be finished by a fork, which its parent would not see."""
+        facts = self.facts
+        child = facts.read_relative(causes.find_blocked_child(facts))
+        if (
+            child is None
+            or child.fork_id
+            or causes.have_undos_run(facts, [one.pk for one in facts.failed_descendants])
+        ):
+            return True
+        return Recovery(child, self.style).advise().suggestions[0].name in ("fork", "dismiss")
 
     def _for_caught_failure(self) -> Advice | None:
         point = causes.find_caught_failure(self.facts)

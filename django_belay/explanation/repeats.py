@@ -8,23 +8,29 @@ from typing import Final
 from django.utils.translation import gettext as _
 
 from django_belay._api.formatting import format_number
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Step
-from django_belay.records.compensations import is_work
+from django_belay.contract.names import is_reserved
+from django_belay.records import cleanup
+from django_belay.records.compensations import find_undone_step, is_work
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT, EFFECTS, MESSAGE_SIGNAL, REQUEST, SLEEP, SPAWN
 from django_belay.records.step_history import described_steps, read_header, read_value, without_until
 from django_belay.storage.base import NewStep
 
+from .facts import JobFacts
 from .requests import find_prompts, quote_prompt
 
 MAX_REPEATS: Final = 20
 
 
-def list_repeats(steps: Sequence[Step], kept: Sequence[Step | NewStep], *, with_payloads: bool) -> list[str]:
+def list_repeats(
+    facts: JobFacts, steps: Sequence[Step], kept: Sequence[Step | NewStep], *, replace: bool = False
+) -> list[str]:
     """Describe the first calls in a history that a fork does not keep. A finished step stands for those inside it."""
     omitted = {step.name for step in kept}
     dropped = [step for step in steps if step.name not in omitted]
     approvals = {step.name.removeprefix(REQUEST) for step in dropped if step.name.startswith(REQUEST)}
-    prompts = find_prompts((step.name, step.value) for step in dropped) if with_payloads else {}
+    prompts = find_prompts((step.name, step.value) for step in dropped) if facts.with_payloads else {}
     enclosing = approvals.union(step.name for step in steps)
     for step in dropped:
         header = read_header(step)
@@ -39,17 +45,47 @@ def list_repeats(steps: Sequence[Step], kept: Sequence[Step | NewStep], *, with_
                 name=quote_prompt(prompts[call]) if call in prompts else call
             )
         elif call not in omitted and (label := _describe(step)):
+            if not is_reserved(call) and len(labels) < MAX_REPEATS:
+                label += f" ({_describe_undo(facts, call, replace=replace)})"
             labels[EFFECTS if call.startswith(EFFECTS) else call] = label
     listed = list(labels.values())
     if len(listed) > MAX_REPEATS:
         listed[MAX_REPEATS:] = [_("and {count} more").format(count=format_number(len(listed) - MAX_REPEATS))]
+    if facts.running_step:
+        listed.append(
+            _("step {name} (it is running, and will finish in the original too)").format(
+                name=facts.running_step
+            )
+        )
+    elif facts.job.state == "running":
+        listed.append(_("any step that is running (it will finish in the original too)"))
     return listed
+
+
+def _describe_undo(facts: JobFacts, call: str, *, replace: bool) -> str:
+    """Say whether a step's work still stands when the fork repeats it. Only ``undo=`` shows what a cleanup undoes."""
+    job = facts.job
+    undone = [] if job.state == "succeeded" else [find_undone_step(name) for name in facts.compensations]
+    has_undo = any(f"{call}/".startswith(f"{one}/") for one in undone if one)
+    if not (job.is_finished or replace) and has_undo:
+        return _("undone first only if you replace the job")
+    if not has_undo:
+        is_unknown = any(one is None or one.startswith(f"{call}/") for one in undone)
+        has_handled = not facts.markers.isdisjoint((cleanup.STARTED, cleanup.UNDONE))
+        return _("may be undone") if is_unknown or has_handled else _("not undone")
+    if any(other.state in Retry.states for other in facts.cleanup_jobs):
+        return _("may be undone")
+    return (
+        _("already undone")
+        if job.is_finished and not facts.awaits_compensations
+        else _("will be undone first")
+    )
 
 
 def _describe(step: Step) -> str:
     name = step.name
     if name.startswith(SPAWN):
-        return _("child jobs {name}").format(name=name.removeprefix(SPAWN))
+        return _("child jobs {name} (including any that succeeded)").format(name=name.removeprefix(SPAWN))
     if name.startswith(SLEEP):
         return _("sleep {name}").format(name=name.removeprefix(SLEEP))
     if name.startswith(AWAIT) and not name.startswith(CHILDREN_WAIT):

@@ -15,6 +15,7 @@ from django_belay.records.shared_budget import shares_budget
 from .advice import Advice, Suggestion
 from .facts import JobFacts, is_over_budget
 from .recovery import Recovery
+from .relatives import advise_stopped, point_to_fork
 from .style import Style
 from .timers import find_awaited_rate, would_wait_again
 
@@ -23,13 +24,17 @@ def advise(facts: JobFacts, style: Style) -> Advice:
     """Return the advice about a job in any state."""
     job, recovery = facts.job, Recovery(facts, style)
     if job.state in Retry.states:
-        advice = recovery.advise()
+        advice = advise_stopped(facts, style)
+    elif REPLACED in facts.markers and not job.is_finished:
+        advice = point_to_fork(facts, style) or Advice()
     elif facts.awaited_job:
         advice = Advice([Suggestion("open_job", facts.awaited_job)])
     else:
         advice = recovery.for_code() or Advice([Suggestion(name, job) for name in _list_suited(facts)])
         if job.state == "ready":
             advice = recovery.check_kind(advice)
+        if forked := point_to_fork(facts, style):
+            advice = advice._replace(sentences=[*forked.sentences, *advice.sentences])
     possible = [one for one in advice.suggestions if one.job is not job or has_effect(facts, one.name)]
     return advice._replace(suggestions=possible)
 

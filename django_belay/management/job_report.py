@@ -51,8 +51,8 @@ def _format_commands(advice: Advice, facts: JobFacts) -> Iterator[str]:
         yield "# Deploy the change first. These commands apply afterwards."
     if advice.is_choice:
         yield "# Choose one. The job's records don't show which is right."
-    for purpose, command, repeats in list_commands(advice, facts):
-        yield from (f"# {line}" for line in (purpose, *format_repeats(repeats)))
+    for purpose, command, repeats, warnings in list_commands(advice, facts):
+        yield from (f"# {line}" for line in (purpose, *warnings, *format_repeats(repeats)))
         yield f"# {command}" if advice.needs_change else command
 
 

@@ -169,7 +169,7 @@ class Tools:
         """Return a job and its last 50 steps. Payloads and errors are included if the user may view them.
 
         advice says how to finish the job. With is_choice, ask the user which command applies. With needs_change, none
-        works until a change is deployed. Show the user what a fork repeats.
+        works until a change is deployed. Show the user what a fork repeats, and its warnings.
         """
         handle, with_payloads = client.get(job_id), self._has_perm("view_job_payload")
         job = output.summarize_task(output.job_as_json(handle.job))

@@ -12,10 +12,13 @@ from django_belay.contract.money import Budget, format_amount, to_dollars
 from django_belay.exceptions import BelayError
 from django_belay.explanation.advice import Advice, Suggestion
 from django_belay.explanation.facts import MAX_LISTED, JobFacts, is_over_budget
+from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
+from django_belay.explanation.style import Style
 from django_belay.explanation.suggestions import list_sendable_signals, suggest_limit
 from django_belay.models import Job
 from django_belay.records.shared_budget import get_ancestors
+from django_belay.workflows._handle import find_doomed_dependents
 
 PROGRAM: Final = "python manage.py"
 
@@ -36,6 +39,7 @@ class NextCommand(NamedTuple):
     purpose: str
     command: str
     repeats: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 def list_commands(advice: Advice, facts: JobFacts) -> Iterator[NextCommand]:
@@ -75,7 +79,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
                 f"belay_jobs list --workflow {shlex.quote(str(job.workflow_id))}",
             )
         case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
-            yield _describe_retry(suggestion)
+            yield from _list_retry(suggestion)
         case _:
             purpose, arguments = _COMMANDS[name]
             yield purpose, arguments.format(id=job.pk)
@@ -91,8 +95,10 @@ def _format_new_budget(job: Job) -> str:
     return " ".join(flags)
 
 
-def _describe_retry(suggestion: Suggestion) -> tuple[str, str]:
+def _list_retry(suggestion: Suggestion) -> Iterator[tuple[str, str]]:
     job = suggestion.job
+    doomed = find_doomed_dependents(job.workflow_id, [job.pk]) if job.workflow_id else []
+    dependents = " ".join(str(row.id) for row in doomed)
     purpose, words = "Run it again.", [f"belay_jobs retry {job.pk}"]
     if suggestion.name == "retry_compensated":
         words.append("--after-compensations")
@@ -104,7 +110,15 @@ def _describe_retry(suggestion: Suggestion) -> tuple[str, str]:
     if is_over_budget(job):
         purpose = f"Retry job {job.pk} with a higher budget."
         words.append(_format_new_budget(job))
-    return f"{purpose} Finished steps are not repeated.", " ".join(words)
+    elif dependents:
+        purpose += " Also retry the workflow jobs that were cancelled because of it."
+        words.insert(1, dependents)
+    yield f"{purpose} Finished steps are not repeated.", " ".join(words)
+    if dependents and is_over_budget(job):  # In one command, they would get its budget.
+        yield (
+            "Then retry the workflow jobs that were cancelled because of it.",
+            f"belay_jobs retry {dependents}",
+        )
 
 
 def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator[NextCommand]:
@@ -129,9 +143,9 @@ def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator
     )
     if limited:
         words.append(_format_new_budget(limited))
-    repeats = list_repeats(facts.history, kept, with_payloads=facts.with_payloads)
+    repeats = list_repeats(facts, facts.history, kept, replace=replace)
     purpose = f"Run a copy from {point}." if point else "Run a copy."
-    yield NextCommand(prefix + purpose, " ".join(words), repeats)
+    yield NextCommand(prefix + purpose, " ".join(words), repeats, list_fork_warnings(facts, Style()))
 
 
 def format_repeats(repeats: Sequence[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The records that make a fork wait for its original, and that let it replace the original.
+"""The records that link a job to its forks, make a fork wait for it, and let a fork replace it.
 
 A replacement is one transaction: it cancels the original, records ``REPLACED`` in its history and inserts the fork.
 The two jobs then share compensations as usual, so the original's cleanup undoes only the work that the fork runs again.
@@ -12,14 +12,17 @@ from typing import Final
 
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
-from django_belay.contract.job import Step
+from django_belay.contract.job import JSON, Step
 from django_belay.exceptions import InvalidInput
+from django_belay.records import reserved
 from django_belay.records.cleanup import COMPENSATING, REPLACED, STARTED
 from django_belay.records.compensations import COMPENSATION, DECLARED, find_undone_step, is_work
 from django_belay.records.reserved import SHARING
 from django_belay.records.shared_compensations import undone_error
 from django_belay.records.step_history import read_value
 
+#: The prefix of a fork's ID in its original's history. Only the advice about a job reads it.
+FORKED: Final = SHARING + "fork:"
 #: The prefix of an ``Original`` in a fork's history. The name ends with that job's ID.
 FOLLOWS: Final = SHARING + "follows:"
 #: The prefix of the ID of a failed cleanup job that the fork has waited for.
@@ -42,6 +45,11 @@ class Original:
     is_replaced: bool
     length: int
 
+    @property
+    def success_reason(self) -> str:
+        """The reason with which the fork is cancelled if the job succeeds."""
+        return f"job {self.job_id} succeeded before this fork could replace it"
+
     def may_have_undone(self, steps: Sequence[Step], kept: Collection[str]) -> bool:
         """Return whether the job added a cleanup after it was forked, which may concern the ``kept`` work."""
         earlier, later = steps[: self.length], steps[self.length :]
@@ -53,6 +61,14 @@ class Original:
         )
         is_on_abort = first.startswith(COMPENSATION) and find_undone_step(first) is None
         return is_on_abort and any(name in kept for name in work[-1:])
+
+
+def find_original_id(meta: JSON) -> int | None:
+    """Return the ID of the job that a fork was copied from."""
+    match meta:
+        case {reserved.ORIGIN_KEY: {"job": int(job_id)}}:
+            return job_id
+    return None
 
 
 def list_originals(steps: Collection[Step]) -> list[Original]:

@@ -109,9 +109,7 @@ CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it
 FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced retry passes over.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
-SHARING = _step(
-    "$sharing:<stage>", "What a job shares with forks, or waits for as one.", _HIDDEN, _NOT_FORKED
-)
+SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 THROTTLED = _step(

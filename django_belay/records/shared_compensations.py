@@ -81,6 +81,18 @@ def list_held(lists: dict[str, set[str]]) -> set[str]:
     return held
 
 
+def find_holders(job_id: int, steps: Sequence[Step]) -> dict[str, int]:
+    """Map each of a job's compensations that cannot run, because another job has not released it, to that job."""
+    lists = merge_lists(steps)
+    holders: dict[str, int] = {}
+    for name, shared in lists.items():
+        other = find_shared_id(name)
+        if other and other != job_id:
+            held = shared - lists.get(f"{RELEASED}{other}", set())
+            holders |= {one.name: other for one in list_compensations(steps) if identify(one) in held}
+    return holders
+
+
 def list_owned(steps: Sequence[Step]) -> list[Step]:
     """Like ``list_compensations()``, but omit those that the job's cleanup has left to another job."""
     owned = next((read_value(step) for step in steps if step.name == TO_RUN), None)

@@ -349,7 +349,7 @@ def test_compensations_that_a_fork_needs_are_not_shown_as_completed(admin_client
     job_id = start(booking)
     fields = act(admin_client, "fork", ids=[job_id]).context["form"].fields
     assert "force" not in fields
-    assert "share the compensations" in fields["step"].help_text
+    assert "also cover the fork" in fields["step"].help_text
     fork = client.fork(job_id)
     client.cancel(job_id)
     drain()
@@ -403,7 +403,10 @@ def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     assert "The last step that finished" not in read(admin_client, job_id)
     page = act(admin_client, "fork", ids=[job_id])
     form = page.context["form"]
-    assert (form.initial["step"], form.repeats) == ("release#1", ["step release#1", "wait for signal go"])
+    assert (form.initial["step"], form.repeats) == (
+        "release#1",
+        ["step release#1 (not undone)", "wait for signal go"],
+    )
     assert "code must change" in form.fields["step"].help_text
 
 
@@ -527,3 +530,22 @@ def test_fork_replaces_the_original_only_on_request_and_with_permission(admin_cl
         run_action(admin_client, "fork", job_id, **data)
         assert client.get_row(job_id).state == state
     assert {"Retry", "Fork"}.isdisjoint(buttons(admin_client, job_id)[1])
+
+
+@pytest.mark.slow
+def test_forked_job_leads_to_its_fork(admin_client):
+    job_id = start(gives_up)
+    fork = client.fork(job_id)
+    assert buttons(admin_client, job_id)[0] == [f"Open job {fork.id}", "Dismiss"]
+    text = page_text(act(admin_client, "fork", ids=[job_id]))
+    assert (text.count(f"forked as job {fork.id}"), "replace" in text) == (1, False)
+
+
+@pytest.mark.slow
+def test_replacement_of_a_workflow_member_is_not_preselected(admin_client):
+    workflow = Workflow("trip")
+    workflow.add("book", booking)
+    for job_id, is_member in (workflow.enqueue().job("book").id, True), (start(booking), False):
+        page = act(admin_client, "fork", ids=[job_id])
+        assert page.context["form"]["replace"].value() != is_member
+        assert ("Replacing it cancels" in page_text(page)) == is_member

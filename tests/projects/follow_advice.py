@@ -19,8 +19,8 @@ from django.core.management import call_command
 samples: Any = importlib.import_module("run")
 requests: Any = importlib.import_module("requests")
 
-#: What only a person knows: the steps of these programs that undo earlier work.
-UNDOING = re.compile(r"If .*\b(destroy|release)\b.* undid nothing")
+#: What only a person knows: the steps of these programs that undo earlier work, and that nothing was deployed.
+UNTRUE = re.compile(r"If .*\b(destroy|release)\b.* undid nothing|If a deployment caused")
 
 
 def manage(*arguments: str) -> str:
@@ -33,7 +33,7 @@ def read_advice(job_id: int) -> tuple[str, list[str]]:
     """Return the first command whose condition holds, with its comments. Without one, return the explanation."""
     text = manage("belay_jobs", "show", str(job_id)).partition("\nDetails:")[0]
     for comments, command in re.findall(r"((?:^  #.*\n)+)  python manage\.py (.*)", text, re.M):
-        if not UNDOING.search(comments):
+        if not UNTRUE.search(comments):
             return comments, shlex.split(command)
     return text, []
 

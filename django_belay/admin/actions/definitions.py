@@ -289,19 +289,14 @@ _ALL: Final = (
         permission="retry_job",
         effects=_effects(
             STATES,
-            _(
-                "Stays as it is, unless you replace it. A new job keeps its earlier steps and runs the rest again."
-            ),
+            _("A new job keeps its earlier steps and runs the rest again."),
         ),
         title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
         perform=repair.fork,
         log_message=repair.describe_fork,
         form=repair.ForkForm,
-        note=_(
-            "Steps that run again repeat their side effects. An unfinished original keeps running unless it is "
-            "replaced. The fork is not part of the original’s workflow."
-        ),
+        note=_("Steps that run again repeat their side effects."),
         is_single=True,
     ),
     Action(

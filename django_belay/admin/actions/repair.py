@@ -35,6 +35,7 @@ from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.explanation.advice import Advice
 from django_belay.explanation.facts import JobFacts, get_running_storage, is_over_budget
 from django_belay.explanation.handled_errors import explain, read_handled_error
+from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.requests import find_prompts, label_step
 from django_belay.explanation.suggestions import advise, suggest_limit
@@ -198,6 +199,7 @@ class ForkForm(_BudgetForm):
 
     Attributes:
         refusal: Why the user may not fork the job from any step, or an empty string.
+        warnings: Sentences about the other jobs that the fork concerns.
         repeats: The finished work that a fork from the selected step does again.
         listed_step: That step, quoted. If the page submits another that repeats work, it is shown again.
     """
@@ -218,7 +220,6 @@ class ForkForm(_BudgetForm):
             "for the work that it repeats. Otherwise both jobs run."
         ),
         required=False,
-        initial=True,
     )
 
     field_order = ("step", "replace", "force", "usd", "tokens")
@@ -229,7 +230,11 @@ class ForkForm(_BudgetForm):
         steps = client.get_steps(self.job.id)
         points = {**list_points(self.job, steps), "": len(steps)}
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
-        advice = _read_advice([self.job.id])
+        self.facts = JobFacts.of_row(self.job, with_payloads=has_perm(self.request, "view_job_payload"))
+        self.warnings = list_fork_warnings(self.facts, HTML)
+        self.initial["replace"] = not (self.job.workflow_id or self.job.parent_id)
+        advice = advise(self.facts, HTML)
+        sentences = [one for one in advice.sentences if one not in self.warnings]
         advised = [one.point for one in advice.suggestions if one.point and not one.force]
         if advised and not self.initial["step"]:
             self.initial["step"] = advised[0]
@@ -238,13 +243,14 @@ class ForkForm(_BudgetForm):
         readable = steps if has_perm(self.request, "view_job_payload") else ()
         choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
         undone = list_undone(steps)
-        if undone and not any(find_undone_step(step.name) for step in undone):
-            self._start_afresh(points, undone)
-        elif advice.sentences and not self.fields["step"].help_text:
-            self.fields["step"].help_text = HTML.join(" ", advice.sentences)
-        elif list_compensations(steps) and not self.fields["step"].help_text:
+        ran = [step for step in undone if step.name not in self.facts.holders]
+        if ran and not any(find_undone_step(step.name) for step in ran):
+            self._start_afresh(points, ran)
+        elif sentences and not self.fields["step"].help_text:
+            self.fields["step"].help_text = HTML.join(" ", sentences)
+        elif not undone and list_compensations(steps) and not self.fields["step"].help_text:
             self.fields["step"].help_text = _(
-                "The two jobs share the compensations that were declared before this step. Each runs at most "
+                "The compensations that were declared before this step also cover the fork. Each runs at most "
                 "once, even if it undoes a step that the fork runs again."
             )
         if not undone:
@@ -252,6 +258,8 @@ class ForkForm(_BudgetForm):
         can_replace = self.job.state in Cancel.states and has_perm(self.request, Cancel.permission)
         if not (can_replace or "replace" in self.data):  # The job may have finished since the page was shown.
             del self.fields["replace"]
+            if self.job.state in Cancel.states:
+                self.warnings.append(gettext("The original continues, so both jobs do the remaining work."))
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         usd, tokens = self.job.budget_usd_micros, self.job.budget_tokens
         if is_over_budget(self.job):  # The same limits could stop the fork too.
@@ -276,7 +284,7 @@ class ForkForm(_BudgetForm):
             start, kept = cut_history(
                 self.job, steps, point or None, force=bool(point or self.data.get("force"))
             )
-            repeats = list_repeats(steps, kept, with_payloads=has_perm(self.request, "view_job_payload"))
+            repeats = list_repeats(self.facts, steps, kept)
             self.repeats = list(map(sanitize, repeats))
             text = (
                 gettext("A fork from {name} repeats this work")

@@ -19,7 +19,10 @@ from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
+from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
+from django_belay.explanation.style import Style
 from django_belay.handles import JobHandle
 from django_belay.inspection.retrying import step_errors
 from django_belay.inspection.search import filter_terms, parse_terms
@@ -160,13 +163,19 @@ class Command(PrintingCommand):
             {name: options[name] for name in ("force", "replace")},
         )
         _, kept = prepare_fork(job_id, point, budget, **flags)
+        wait_for_index()
+        facts = JobFacts.of_row(control.get_row(job_id), with_payloads=True)
         with translation.override("en"):
-            repeats = list_repeats(client.get_steps(job_id), kept, with_payloads=True)
-        notice = f"The fork repeats this work: {'; '.join(repeats) or 'none'}."
+            repeats = list_repeats(facts, client.get_steps(job_id), kept, replace=options["replace"])
+            warnings = list_fork_warnings(facts, Style())
+        if not (facts.job.is_finished or options["replace"]):
+            warnings.append("Without --replace, both jobs do the remaining work.")
+        notice = " ".join([f"The fork repeats this work: {'; '.join(repeats) or 'none'}.", *warnings])
         if options["dry_run"]:
-            self.write(output.printable(notice), {"forked_from": options["id"], "repeats": repeats})
+            data = {"forked_from": options["id"], "repeats": repeats, "warnings": warnings}
+            self.write(output.printable(notice), data)
             return
-        if repeats:
+        if repeats or warnings:
             arguments.warn(self.stderr, notice)
         fork = client.fork(job_id, point, budget=budget, **flags)
         text = f"Forked job {options['id']} as job {fork.id}."

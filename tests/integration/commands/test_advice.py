@@ -260,9 +260,9 @@ def test_fork_lists_what_it_repeats():
     words = "belay_jobs", "fork", str(handle.id), "--from-step", "outer"
     repeats = json.loads(command(*words, "--dry-run", "--format", "json"))["repeats"]
     assert repeats[:6] + repeats[20:] == [
-        "step outer#2",
+        "step outer#2 (not undone)",
         "enqueues, signals or messages outside steps",
-        "child jobs parts",
+        "child jobs parts (including any that succeeded)",
         "approval “Ship?”",
         "wait for signal go",
         "sleep nap",

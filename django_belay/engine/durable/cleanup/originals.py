@@ -69,7 +69,7 @@ def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
         yield from _iter_shared_cleanups(attempt, job)
         return
     if job.state == "succeeded":
-        raise Cancel(f"job {job.id} succeeded before this fork could replace it")
+        raise Cancel(original.success_reason)
     for member in _stop_tree(attempt, job):
         if not is_terminal(member.state):
             yield member

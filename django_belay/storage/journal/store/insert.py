@@ -148,7 +148,11 @@ def _insert_fork(
     add_steps(txn, job_id, steps)
     shared = [step for step in steps if find_shared_id(step.name)]
     original_id = find_shared_id(shared[0].name) if shared else replaces
+    link = NewStep(name=f"{replacement.FORKED}{job_id}", value=b"null")
     if original_id is None:
+        forked_id = replacement.find_original_id(job.meta)
+        if forked_id and txn.has(forked_id):  # A fork that shares nothing does not need its original.
+            add_steps(txn, forked_id, [link])
         return inserted
     state, names = txn.get(original_id)["state"], txn.memory.get_step_keys(original_id)
     replacement.check_original(original_id, state, names, shares=bool(shared), replaces=bool(replaces))
@@ -156,7 +160,7 @@ def _insert_fork(
     if replaces:
         apply_action(replacement.CANCEL, [original_id], txn)
         marks += [NewStep(name=name, value=value) for name, value in replacement.get_marks(job_id).items()]
-    add_steps(txn, original_id, [mark for mark in marks if mark.name not in names])
+    add_steps(txn, original_id, [mark for mark in (*marks, link) if mark.name not in names])
     return inserted
 
 
