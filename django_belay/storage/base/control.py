@@ -77,7 +77,9 @@ class Controlled:
     @classmethod
     def undone(cls, job_id: int, state: State) -> Controlled:
         """Return the result for a job that cannot be retried because it has begun to undo its work."""
-        reason = f'{_REASONS["undone"]}, or may have been. For the ways to finish it, run "belay_jobs show {job_id}"'
+        reason = (
+            f'{_REASONS["undone"]}, or may have been. To fork or continue it, see "belay_jobs show {job_id}"'
+        )
         return cls(job_id=job_id, state=state, reason=reason)
 
 
