@@ -110,7 +110,7 @@ def _for_forked_ancestor(facts: JobFacts, style: Style) -> Advice | None:
         if fork and fork.state == "succeeded" and causes.have_steps(facts, [fork.pk], [f"{CHILD}{child_id}"]):
             continue  # The fork has kept this child's outcome, so it has not done the work.
         if ancestor.fork_id:
-            text = _("It is a part of job {name}, whose work has passed to the fork {fork}.")
+            text = _("It belongs to job {name}, which was forked as job {fork}.")
             return _lead_to_fork(ancestor, style, text)
     return None
 

@@ -72,9 +72,9 @@ def _describe_undo(facts: JobFacts, call: str, *, replace: bool) -> str:
     if not has_undo:
         is_unknown = any(one is None or one.startswith(f"{call}/") for one in undone)
         has_handled = not facts.markers.isdisjoint((cleanup.STARTED, cleanup.UNDONE))
-        return _("may be undone") if is_unknown or has_handled else _("not undone")
+        return _("possibly undone") if is_unknown or has_handled else _("not undone")
     if any(other.state in Retry.states for other in facts.cleanup_jobs):
-        return _("may be undone")
+        return _("possibly undone")
     return (
         _("already undone")
         if job.is_finished and not facts.awaits_compensations

@@ -163,7 +163,8 @@ class Command(PrintingCommand):
             {name: options[name] for name in ("force", "replace")},
         )
         _, kept = prepare_fork(job_id, point, budget, **flags)
-        wait_for_index()
+        if not wait_for_index():
+            arguments.warn(self.stderr, "The journal's index is behind, so warnings may be missing.")
         facts = JobFacts.of_row(control.get_row(job_id), with_payloads=True)
         with translation.override("en"):
             repeats = list_repeats(facts, client.get_steps(job_id), kept, replace=options["replace"])

@@ -274,11 +274,11 @@ def test_async_job_can_read_a_secret_after_a_replay(is_async):
     [
         lambda ctx, group: ctx.step("save", group.save),
         lambda ctx, group: ctx.step("save", lambda: group.save(), atomic=True),
-        lambda ctx, group: ctx.step("save", lambda rows: len(Group.objects.bulk_create(rows)), [group]),
+        lambda ctx, group: ctx.step("save", Group.save, group),
         lambda ctx, group: async_to_sync(current_async_context().step)("save", group.asave),
         lambda ctx, group: step(ignore_args=["row"])(lambda row: row.save())(group),
     ],
-    ids=["method", "closure", "list", "async", "ignored"],
+    ids=["method", "closure", "argument", "async", "ignored"],
 )
 def test_instance_that_is_not_a_checked_argument_is_restored(insert):
     def main(ctx):

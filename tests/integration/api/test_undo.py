@@ -194,6 +194,21 @@ def test_withdrawal_tells_calls_apart_by_ignored_and_changed_arguments():
     assert (last_error(fail(main)), done) == ("no", ["release c"])
 
 
+hold = step(name="hold", undo=release, ignore_args=["then"])(perform)
+
+
+def test_withdrawal_with_a_reused_dictionary_and_another_client():
+    def main(ctx):
+        request = {}
+        for seat in "abc":
+            request["seat"] = seat
+            hold(request, lambda: None)
+        ctx.withdraw_undo(hold, {"seat": "a"}, object())
+        ctx.withdraw_undo(hold, request)
+
+    assert (last_error(fail(main)), done[3:]) == ("no", ["release {'seat': 'b'}"])
+
+
 def test_withdrawal_of_an_unknown_call_is_an_error():
     assert "no earlier call" in last_error(fail(lambda ctx: [book("a"), ctx.withdraw_undo(book, "b")]))
 

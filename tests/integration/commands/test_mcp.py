@@ -253,9 +253,7 @@ def test_every_retry_of_an_undone_job_points_to_the_advice(capsys: pytest.Captur
         client.retry(job_id, budget=Budget(tokens=9)),
         *workflow.retry_failed(),
     ]
-    reason = (
-        f'its work was undone, or may have been. For the ways to finish it, run "belay_jobs show {job_id}"'
-    )
+    reason = f'its work was undone, or may have been. To fork or continue it, see "belay_jobs show {job_id}"'
     assert [result.reason for result in results] == [reason] * 3
     assert call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"] == reason
     with suppress(CommandError):

@@ -117,7 +117,7 @@ class Calls:
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         effects: The run's side effects, once it has needed them.
-        undoable: The arguments of each call that has an undo, by its function and the steps around it.
+        undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         followed: The new model instances that steps have received, by their ``_state``.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         is_polling: Whether the job's own code has snoozed it.
@@ -149,7 +149,7 @@ class Calls:
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.skipped_streams = SkippedStreams()
-        self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, dict[str, Any]]] = {}
+        self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, tuple[Any, Any]]] = {}
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()

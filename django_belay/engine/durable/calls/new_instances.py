@@ -66,17 +66,13 @@ class Followed:
 
 
 def select_instances(attempt: Attempt, values: Iterable[Any]) -> dict[str, Argument]:
-    """Examine those of a step's unchecked values that are new instances, or lists that start with one."""
-    django = attempt.services.hooks.django_values
-    selected = []
-    for value in values:
-        first = value[0] if type(value) in (list, tuple) and value else value
-        if (
-            django
-            and is_model(first)
-            and (django.is_unsaved(first) or first._state in attempt.calls.followed)
-        ):
-            selected.append(value)
+    """Examine those of a step's unchecked values that are new instances.
+
+    Lists are not searched, because each of a thousand steps may close over the same one.
+    """
+    django, followed = attempt.services.hooks.django_values, attempt.calls.followed
+    instances = filter(is_model, values) if django else ()
+    selected = [one for one in instances if django.is_unsaved(one) or one._state in followed]
     return {"(unchecked)": Argument(selected, django)} if selected else {}
 
 

@@ -24,6 +24,8 @@ from django_belay.records.step_history import Header, read_value
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.step_call import StepDefinition
 
+_MAX_DEPTH = 6
+
 
 def check_options(definition: StepDefinition, *, where: str) -> None:
     """Raise ``ConfigurationError`` unless a step's undo can be called with its arguments and its result."""
@@ -99,7 +101,25 @@ def note_call(
 ) -> None:
     """Keep a call that the run makes or replays, so that ``withdraw()`` can find it."""
     calls = attempt.calls.undoable.setdefault((definition.function, header.parents), {})
-    calls[header.call] = {**_get_defaults(definition), **arguments}
+    values = _select_compared(definition, arguments)
+    calls[header.call] = _copy_containers(values), values
+
+
+def _select_compared(definition: StepDefinition, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the defaults, and omit the arguments in ``ignore_args`` unless the undo receives them."""
+    assert definition.undo is not None
+    ignored = definition.ignored - read_signature(definition.undo).parameters.keys()
+    values = {**_get_defaults(definition), **arguments}
+    return {name: value for name, value in values.items() if name not in ignored}
+
+
+def _copy_containers(value: Any, depth: int = _MAX_DEPTH) -> Any:
+    """Copy plain data, which a loop may reuse for its next call. Other objects keep their identity."""
+    if depth and type(value) is dict:
+        return {key: _copy_containers(item, depth - 1) for key, item in value.items()}
+    if depth and type(value) in (list, tuple, set):
+        return type(value)(_copy_containers(item, depth - 1) for item in value)
+    return value
 
 
 def withdraw(
@@ -115,10 +135,13 @@ def withdraw(
             "Pass ctx.withdraw_undo() a step that has an undo, followed by its arguments."
         )
     arguments = read_signature(definition.function).bind(*args, **kwargs).arguments
-    arguments = {**_get_defaults(definition), **arguments}
+    arguments = _select_compared(definition, arguments)
     undo = known_steps.require_name(definition.undo, f"Step {definition.name!r}")
     with attempt.calls.durable(), attempt.run.engine():
-        calls = [call for call, values in _list_calls(attempt, definition) if _are_equal(values, arguments)]
+        made = list(_list_calls(attempt, definition))
+        calls = [call for call, (before, _) in made if _are_equal(before, arguments)]
+        # The step or the job may have changed an argument since.
+        calls = calls or [call for call, (_, now) in made if _are_equal(now, arguments)]
         if not calls:
             raise ConfigurationError(
                 f"ctx.withdraw_undo() found no earlier call of {definition.name!r} with these arguments. "
@@ -130,7 +153,7 @@ def withdraw(
                 compensations.withdraw(attempt, declaration.name)
 
 
-def _list_calls(attempt: Attempt, definition: StepDefinition) -> Iterator[tuple[str, dict[str, Any]]]:
+def _list_calls(attempt: Attempt, definition: StepDefinition) -> Iterator[tuple[str, tuple[Any, Any]]]:
     """Yield the calls of the job's function and of the steps around the caller. A replay would skip any other."""
     parents = attempt.calls.sequence.parents
     for depth in range(len(parents) + 1):
