@@ -65,9 +65,8 @@ def cut_history(
     if name is None:
         name = None if force else _find_default_point(job, steps)
         earlier = steps if name is None else _list_earlier(steps, list_points(job, steps)[name])
-        if name is None or any(
-            is_work(step.name) for step in earlier
-        ):  # A handler may have undone that work.
+        # A handler may have undone the work before the point, too.
+        if name is None or any(is_work(step.name) for step in earlier):
             _check_can_continue(job, steps)
     else:
         points = list_points(job, steps)

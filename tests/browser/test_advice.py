@@ -61,12 +61,15 @@ def test_fork_lists_its_repeats_before_it_starts(tab):
     page.get_by_label("Run again from").select_option("do#1")
     page.get_by_role("button", name="Fork 1 job").click()
     page.get_by_text("confirm again").wait_for()
-    assert page.locator("#belay-repeats li").all_text_contents() == ["step do#1", "wait for signal go"]
+    assert page.locator("#belay-repeats li").all_text_contents() == [
+        "step do#1 (not undone)",
+        "wait for signal go",
+    ]
     assert page.get_by_label("Replace the original").is_checked()
     [original] = client.list_jobs()
     tab.assert_accessible()
     page.get_by_role("button", name="Fork 1 job").click()
     page.get_by_text("Forked from", exact=True).wait_for()
     page = tab.open(f"/admin/belay/job/{original.id}/change/")
-    assert page.get_by_text("A fork has replaced it").is_visible()
+    assert page.get_by_text("has replaced it, so it cannot be retried").is_visible()
     assert page.get_by_role("link", name="Open job").is_visible()
