@@ -12,6 +12,7 @@ From a worker process:
 - ``late``: The acks for the leases in ``j`` are delayed.
 - ``extend``: The timeouts for the leases in ``j`` have moved. Renew them for ``s`` more seconds.
 - ``leaving``: The process is exiting because of a signal or ``--once``. ``down`` reports an outage.
+- ``occupied``: The process has stopped claiming. ``s`` lists its occupied slots as ``[queue, leases]``.
 - ``status``: The claim loop is alive. Includes job counts and whether the process is idle.
 
 From the supervisor:
@@ -20,6 +21,7 @@ From the supervisor:
 - ``lost``: The leases in ``j`` have been lost.
 - ``queues``: ``q`` lists every row of ``belay_queues`` as ``[name, opts, paused]``.
 - ``hold``: Pause claiming if ``on`` is true, and resume otherwise.
+- ``inherited``: ``q`` has the number of slots per queue that the jobs of earlier processes occupy.
 - ``drain``: Stop claiming, finish the running jobs and exit.
 - ``stop``: Like ``drain``, but release the jobs that are still running after ``grace`` seconds.
 """
@@ -35,6 +37,9 @@ from typing import Any, Final
 import orjson
 
 Message = dict[str, Any]
+
+#: Slots that are inherited under this name count only toward the concurrency of the process.
+UNKNOWN_QUEUE: Final = ""
 
 _LENGTH: Final = struct.Struct("!I")
 _READ_BYTES = 65536

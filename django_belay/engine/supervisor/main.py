@@ -27,6 +27,7 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.services import Services
+from django_belay.engine.supervisor.handover import hand_over_slots
 from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
@@ -243,6 +244,7 @@ class Supervisor:
 
     def _maintain_pool(self) -> None:
         self._broadcast_pause()
+        hand_over_slots(self._pool.members, self._leases, lease_ttl_s=self._options.lease_ttl_s)
         if self._plan.once:
             self._start_once()
         else:
@@ -380,6 +382,8 @@ class Supervisor:
             case {"t": "status"}:
                 member.status = message
                 member.claimed_at = self._services.clock.now()
+            case {"t": "occupied", "s": slots}:
+                member.occupied = [(queue, set(map(tuple, pairs))) for queue, pairs in slots]
             case {"t": "leaving"}:
                 member.state = "draining"
                 if message.get("down"):

@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from django_belay.contract.backoff import ExponentialBackoff
+from django_belay.contract.job import LeaseKey
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.launcher import EXIT_UNKNOWN, Process, describe_exit
 from django_belay.engine.telemetry import worker_log
@@ -26,19 +27,29 @@ Spawn = Callable[[], tuple[Process, Channel]]
 
 @dataclass(slots=True, eq=False)
 class PoolMember:
-    """The supervisor's record of one worker process."""
+    """The supervisor's record of one worker process.
+
+    Attributes:
+        position: Its index in the pool, which it shares with the processes that it replaces.
+        occupied: The queue and leases of each occupied slot, once it has stopped claiming.
+        inherited: The slots per queue that it was last told to leave to earlier processes.
+    """
 
     number: int
     process: Process
     channel: Channel
+    position: int = 0
     started_at: float = field(default_factory=time.monotonic)
     state: Literal["starting", "ready", "draining"] = "starting"
     incarnation: str = ""
     kinds: list[int] | None = None
     ready_at: datetime | None = None
+    ready_since: float = 0.0  # The same time on the monotonic clock.
     claimed_at: datetime | None = None
     status: dict[str, Any] = field(default_factory=dict)
     replaces: PoolMember | None = None
+    occupied: list[tuple[str, set[LeaseKey]]] | None = None
+    inherited: dict[str, int] | None = None
     is_replaced: bool = False
     is_slow: bool = False
     is_dismissed: bool = False  # Killed because the worker is stopping.
@@ -76,13 +87,13 @@ class ProcessPool:
 
     def fill(self) -> list[PoolMember]:
         """Start and return the processes needed to reach the pool's size."""
-        serving = [m for m in self.members if m.state != "draining" and not self._is_pending_replacement(m)]
+        serving = {member.position for member in self.members if member.state != "draining"}
         if len(serving) >= self._size or time.monotonic() < self._start_at:
             return []
         started: list[PoolMember] = []
         try:
-            while len(serving) + len(started) < self._size:
-                started.append(self._start(None))
+            for position in sorted(set(range(self._size)) - serving):
+                started.append(self._start(position, None))
         except OSError as error:  # A shortage of processes or memory may be temporary.
             self._start_at = time.monotonic() + self._backoff.next_s()
             worker_log.error("Could not start a worker process; will retry: %s", error)
@@ -94,7 +105,7 @@ class ProcessPool:
             return None
         worker_log.info("%s is being replaced because %s.", member, reason)
         try:
-            replacement = self._start(member)
+            replacement = self._start(member.position, member)
         except OSError as error:
             worker_log.error("Could not start a replacement worker process: %s", error)
             return None
@@ -105,6 +116,7 @@ class ProcessPool:
         """Mark a process as ready, and drain the process that it replaces."""
         self._failed_starts = 0
         member.state = "ready"
+        member.ready_since = time.monotonic()
         old = member.replaces
         member.replaces = None
         if old is not None and old in self.members:
@@ -136,15 +148,10 @@ class ProcessPool:
                 member.process.kill()
                 member.is_dismissed = True
 
-    def _is_pending_replacement(self, member: PoolMember) -> bool:
-        """Return whether this process replaces another that is still claiming jobs."""
-        old = member.replaces
-        return old is not None and old in self.members and old.state != "draining"
-
-    def _start(self, replaces: PoolMember | None) -> PoolMember:
+    def _start(self, position: int, replaces: PoolMember | None) -> PoolMember:
         process, channel = self._spawn()
         self._last_number += 1
-        member = PoolMember(self._last_number, process, channel, replaces=replaces)
+        member = PoolMember(self._last_number, process, channel, position, replaces=replaces)
         self.members.append(member)
         return member
 

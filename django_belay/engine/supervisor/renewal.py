@@ -65,6 +65,10 @@ class HeldLeases:
         """Stop renewing the leases of a process that has exited, and return their number."""
         return len(self._take(lambda held: held.owner == owner))
 
+    def get_keys(self, owner: int) -> set[LeaseKey]:
+        with self._lock:
+            return {key for key, held in self._by_lease.items() if held.owner == owner}
+
     def take_expired(self) -> list[Lease]:
         """Remove and return the leases whose renewal limit has passed."""
         now = time.monotonic()

@@ -18,11 +18,12 @@ from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
-from django_belay.engine.ipc import Channel, ChannelClosed, Message
+from django_belay.engine.ipc import UNKNOWN_QUEUE, Channel, ChannelClosed, Message
 from django_belay.engine.liveness import hash_kind, list_running_steps
 from django_belay.engine.log_writer import LogWriter
 from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
+from django_belay.engine.run import AsyncRun
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
 from django_belay.engine.worker import interruptions
@@ -63,6 +64,7 @@ class WorkerProcess:
         *,
         incarnation: str,
         once: bool = False,
+        inherits_slots: bool = False,
         spawn_isolated: Spawn | None = None,
         fork_server: socket.socket | None = None,
     ) -> None:
@@ -80,7 +82,10 @@ class WorkerProcess:
         self._queues_lock = threading.Lock()
         self._queues_loaded = False
         self._was_blocked = False
+        self._reported_as_stuck: bool | None = None  # The event loop's state in the last "occupied" message.
         self.incarnation = incarnation
+        if inherits_slots:  # Claim nothing until the supervisor sends the real counts.
+            self.slots.inherit({UNKNOWN_QUEUE: self._options.concurrency})
 
         self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
         self.leases = LeaseTracker(self._send)
@@ -236,15 +241,15 @@ class WorkerProcess:
                 self.slots.poke()
 
     def _send_status(self) -> None:
-        max_blocked_s = max(self._options.timeout_grace_s, BLOCKED_WARNING_S)
+        running = self.slots.count_own()
         self._send(
             {
                 "t": "status",
-                "running": self.slots.total,
-                "running_by_queue": dict(self.slots.running),
-                "free": self._options.concurrency - self.slots.total,
+                "running": sum(running.values()),
+                "running_by_queue": running,
+                "free": self._options.concurrency - sum(running.values()),
                 "stuck": self.watchdog.stuck,
-                "blocked": self.executor.event_loop.blocked_s() > max_blocked_s,
+                "blocked": self._is_event_loop_stuck(),
                 "ran": self.slots.finished,
                 "steps": list_running_steps(
                     (run.lease, list(run.running_steps)) for run in self.executor.active()
@@ -253,6 +258,18 @@ class WorkerProcess:
                 "idle": self.producer.is_idle,
             }
         )
+
+    def _is_event_loop_stuck(self) -> bool:
+        return self.executor.event_loop.blocked_s() > max(self._options.timeout_grace_s, BLOCKED_WARNING_S)
+
+    def _report_occupied_slots(self) -> None:
+        """Report the slots that a replacement must not use. Jobs on a stuck event loop may never free theirs."""
+        is_stuck = self._is_event_loop_stuck()
+        if is_stuck != self._reported_as_stuck:
+            self._reported_as_stuck = is_stuck
+            runs = [run for run in self.executor.active() if not (is_stuck and isinstance(run, AsyncRun))]
+            slots = [(run.job.queue, [lease.key for lease in run.leases]) for run in runs]
+            self._send({"t": "occupied", "s": slots})
 
     def _check_event_loop(self) -> None:
         is_blocked = self.executor.event_loop.blocked_s() > BLOCKED_WARNING_S
@@ -309,6 +326,8 @@ class WorkerProcess:
             case {"t": "hold", "on": is_on}:
                 self.producer.set_paused(is_on)
                 self.in_place_waits.set_paused(is_on)
+            case {"t": "inherited", "q": counts}:
+                self.slots.inherit(counts)
             case {"t": "drain"}:
                 self.stop(None)
             case {"t": "stop", "grace": grace_s}:
@@ -375,7 +394,9 @@ class WorkerProcess:
             self.executor.start_queued()
             if not self._is_claiming():
                 self.producer.start_due(all_=True)
+                self._report_occupied_slots()
             time.sleep(0.02)
+        self._report_occupied_slots()
         return True
 
     def _is_claiming(self) -> bool:

@@ -356,7 +356,7 @@ class Producer:
     def _count_free_slots(self) -> int:
         if self._is_blocked():
             return 0
-        return self._services.options.concurrency - self._slots.total
+        return max(self._services.options.concurrency - self._slots.total, 0)
 
     def _park_waiting_run_if_full(self) -> None:
         """Keep a run that waits in place from holding the slot that the next job needs."""
@@ -397,7 +397,11 @@ class Producer:
     def _plan_round(self, free: int) -> _Round:
         """Read the queues' current options, and divide ``free`` slots among the queues."""
         self._queues = self._services.queues.served
-        self._concurrency = self._adaptive.get_limits(self._queues)
+        limits = self._adaptive.get_limits(self._queues)
+        # An adaptive limit could never grow if inherited slots filled it.
+        for queue in self._slots.inherited.keys() & limits:
+            limits[queue] = min(limits[queue] + self._slots.inherited[queue], self._queues[queue].limit)
+        self._concurrency = limits
         active = self._list_active_queues()
         capacities = get_capacities(self._concurrency, self._slots.running, active)
         self._has_full_queue = any(capacity <= 0 for _, capacity in capacities)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
@@ -23,6 +23,7 @@ class Slots:
     jobs do not contend for a lock.
 
     Attributes:
+        inherited: The part of the counts that belongs to the processes that this one replaces.
         on_release: If set, it is called for each release that does not wake the claim loop.
     """
 
@@ -30,6 +31,8 @@ class Slots:
         self.running: dict[str, int] = {}
         self.total = 0
         self.finished = 0
+        self.inherited: Mapping[str, int] = {}
+        self._next_inherited = self.inherited
         self._released: deque[str] = deque()
         self._wake = threading.Event()
         self._wake_after = 0
@@ -59,8 +62,22 @@ class Slots:
         elif callback := self.on_release:
             callback()
 
+    def inherit(self, counts: Mapping[str, int]) -> None:
+        """Replace the inherited slots at the next ``apply_releases()``. Any thread may call this."""
+        self._next_inherited = counts
+        self.poke()
+
+    def count_own(self) -> dict[str, int]:
+        """Return the number of slots that this process's jobs occupy, for each queue that has any."""
+        return Counter(self.running.copy()) - Counter(self.inherited)
+
     def apply_releases(self) -> set[str]:
         """Subtract the released slots from the counts, and return the affected queues."""
+        inherited = self._next_inherited
+        if inherited is not self.inherited:
+            for queue in {*inherited, *self.inherited}:
+                self.take(queue, inherited.get(queue, 0) - self.inherited.get(queue, 0))
+            self.inherited = inherited
         queues = set()
         while self._released:
             queue = self._released.popleft()

@@ -120,6 +120,7 @@ class Command(arguments.ParsingCommand):
             processes=flags["processes"],
             once=flags["once"],
             verbosity=flags["verbosity"],
+            inherits_slots=not flags["once"],
         )
         plan = SupervisorOptions(
             max_jobs=flags["max_jobs"],

@@ -62,6 +62,8 @@ class Overrides:
     verbosity: int = 1
     #: Whether the supervisor sends the socket of a fork server before its first message.
     receives_fork_server: bool = False
+    #: Whether to wait for the supervisor's ``inherited`` message, which earlier releases do not send.
+    inherits_slots: bool = False
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:
         """Return a copy of ``options`` with the overrides applied."""
@@ -158,6 +160,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         channel,
         incarnation=new_incarnation(options.node_name),
         once=overrides.once,
+        inherits_slots=overrides.inherits_slots,
         spawn_isolated=lambda: spawn(isolated),
         fork_server=_receive_socket(channel) if overrides.receives_fork_server else None,
     )
