@@ -46,8 +46,8 @@ class Extension(ABC):
         """Return the schedules that the framework fires, by name, optionally with those in its own tables."""
 
     @abstractmethod
-    def start_worker(self) -> None:
-        """Prepare this process to run the tasks."""
+    def start_worker(self, *, max_rss_bytes: int | None = None) -> None:
+        """Prepare this process to run the tasks. ``max_rss_bytes`` limits the reuse of isolated processes."""
 
     @abstractmethod
     def start_process(self) -> None:

@@ -212,6 +212,10 @@ def describe_exit(code: int) -> str:
 
 def rss_bytes(pid: int) -> int | None:
     """Return the resident memory of a process, or ``None`` if it cannot be read."""
+    # This runs after every Celery task, and psutil takes several times as long to read the same file.
+    with suppress(OSError), open(f"/proc/{pid}/statm", "rb", buffering=0) as file:
+        return int(file.read(256).split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
     import psutil  # Worker processes import this module but do not need psutil.
 
     try:

@@ -106,6 +106,14 @@ def test_replacement_process_runs_the_tasks_that_it_has_loaded(project):
     assert project.notes() == ["first", "second"]
 
 
+@pytest.mark.full
+def test_replacement_process_does_not_exceed_the_concurrency(project):
+    create(project, "@app.task\ndef slow():\n    note('start'), time.sleep(1.5), note('end')\n")
+    call(project, "for _ in range(5): slow.delay()")
+    project.work("--preload", "--processes=1", "--concurrency=1", "--max-jobs=1")
+    assert project.notes() == ["start", "end"] * 5
+
+
 def test_idle_processes_exit_except_one(project):
     tasks = """
         from django_belay.engine.worker import isolated_executor

@@ -5,6 +5,7 @@ The other modules only override methods: ``AMQP._create_task_sender()``, and tho
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import wraps
@@ -84,10 +85,20 @@ def observe_added_queues(app: Celery, observe: Callable[[str], None]) -> None:
     app.amqp.queues.select_add = add_and_observe
 
 
-def set_backend_alias(app: Celery, alias: str, path: str) -> None:
-    """Use the backend at ``path`` when ``result_backend`` is ``alias``."""
-    app.loader.override_backends = {**app.loader.override_backends, alias: path}
-    vars(app._local).pop("backend", None)
+def replace_missing_backend(app: Celery, path: str) -> None:
+    """Use the backend at ``path`` if the app has none or ``rpc://``, even if ``app.backend`` has been read."""
+    app.loader.override_backends = {**app.loader.override_backends, "disabled": path, "rpc": path}
+    old = app._backend
+    app._local = threading.local()  # It caches each thread's backend, unless that is thread-safe.
+    if old is None:
+        return
+    from celery.backends.base import DisabledBackend
+    from celery.backends.rpc import RPCBackend
+
+    if type(old) in (DisabledBackend, RPCBackend):
+        # Change the object itself, because tasks, results and the project's modules may refer to it.
+        new = app._get_backend()
+        old.__class__, old.__dict__ = type(new), vars(new)
 
 
 def import_scheduler(app: Celery) -> type | None:

@@ -78,8 +78,7 @@ class Bridge(Extension):
         broker.install(self.app)
         _compat.extend_component(self.app, "control", ControlMixin)
         if not self.settings.is_partial:
-            for alias in ("disabled", "rpc"):
-                _compat.set_backend_alias(self.app, alias, RESULT_BACKEND)
+            _compat.replace_missing_backend(self.app, RESULT_BACKEND)
         registry.extensions.append(self)
         checks.register(partial(self._check), "belay")  # A bound method cannot be tagged.
 
@@ -126,14 +125,14 @@ class Bridge(Extension):
                 return str(EVENTS[name])
         return None
 
-    def start_worker(self) -> None:
+    def start_worker(self, *, max_rss_bytes: int | None = None) -> None:
         self.load()
         if (error := self._import_error) is not None:
             raise ConfigurationError(
                 f"Cannot load the Celery tasks: {type(error).__name__}: {error}"
             ) from error
         _compat.observe_added_queues(self.app, self._added_queues.add)
-        self._worker.start()
+        self._worker.start(max_rss_bytes)
         for queue in list(self.app.amqp.queues.consume_from):  # Receivers of its signals can add queues.
             self._serve(queue)
         self._queues |= dict.fromkeys(self._added_queues, get_concurrency(self.app))

@@ -22,10 +22,10 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, output
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.monitor import Monitor
+from django_belay.contrib.celery.process_limits import ProcessLimits
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution import log_capture
-from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
 from django_belay.extensions import WorkerState
 from django_belay.registry import JobOptions
@@ -43,13 +43,16 @@ class Worker:
         self._limiters: dict[str, RateLimiter] = {}
         self._lock = threading.Lock()
         self._is_initialized = False
+        self._max_rss_bytes: int | None = None
+        self._process_limits: ProcessLimits | None = None
         self._finished_tasks = 0
         self._monitor: Monitor | None = None
         self._variables = Context()
         self._steps: list[Any] = []  # Celery's signals refer to their receivers weakly.
         self._signal_thread = ThreadPoolExecutor(1, "belay-celery-signals")
 
-    def start(self) -> None:
+    def start(self, max_rss_bytes: int | None = None) -> None:
+        self._max_rss_bytes = max_rss_bytes
         self._is_started = True
         worker = _compat.StandIn(self._app, _hostname())
         self._steps = _compat.set_up_worker(worker)
@@ -62,6 +65,7 @@ class Worker:
     def start_process(self) -> None:
         self._monitor = Monitor()
         self._initialize_process()
+        self._process_limits = ProcessLimits(self._app, self._max_rss_bytes)
 
     def announce(self, state: WorkerState) -> None:
         """Send the signal of Celery's main process in a thread, so that receivers cannot delay renewals."""
@@ -120,11 +124,8 @@ class Worker:
             atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
 
     def _is_within_process_limits(self) -> bool:
-        max_tasks = int(self._app.conf.worker_max_tasks_per_child or 0)
-        max_kib = int(self._app.conf.worker_max_memory_per_child or 0)
-        if 0 < max_tasks <= self._finished_tasks:
-            return False
-        return not max_kib or (rss_bytes(os.getpid()) or 0) <= max_kib * 1024
+        limits = self._process_limits
+        return limits is not None and limits.allows_another_task(self._finished_tasks)
 
 
 def _set_up_logging(app: Celery) -> None:

@@ -32,7 +32,7 @@ class Slots:
         self.total = 0
         self.finished = 0
         self.inherited: Mapping[str, int] = {}
-        self._next_inherited = self.inherited
+        self._next_inherited: Mapping[str, int] = self.inherited
         self._released: deque[str] = deque()
         self._wake = threading.Event()
         self._wake_after = 0

@@ -61,8 +61,8 @@ class Command(arguments.ParsingCommand):
             "--max-rss",
             type=arguments.typed(lambda text: parse_size(text, unit=MIB) // MIB),
             metavar="SIZE",
-            help="Restart a worker process when its resident memory exceeds this size, such as 2GB. "
-            "A number without a unit is in MiB.",
+            help="Restart a worker or Celery task process when its resident memory exceeds this size, "
+            "such as 2GB. A number without a unit is in MiB.",
         )
         parser.add_argument(
             "--alive-file",
@@ -118,13 +118,14 @@ class Command(arguments.ParsingCommand):
             queues=self._get_queues(flags["queue"]),
             concurrency=flags["concurrency"],
             processes=flags["processes"],
+            max_rss_bytes=flags["max_rss"] * MIB if flags["max_rss"] else None,
             once=flags["once"],
             verbosity=flags["verbosity"],
             inherits_slots=not flags["once"],
         )
         plan = SupervisorOptions(
             max_jobs=flags["max_jobs"],
-            max_rss_bytes=flags["max_rss"] * MIB if flags["max_rss"] else None,
+            max_rss_bytes=overrides.max_rss_bytes,
             until_empty=flags["until_empty"],
             once=flags["once"],
             alive_file=flags["alive_file"],

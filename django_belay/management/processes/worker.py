@@ -58,6 +58,7 @@ class Overrides:
     queues: dict[str, int | None] = field(default_factory=dict)
     concurrency: int | None = None
     processes: int | None = None
+    max_rss_bytes: int | None = None
     once: bool = False
     verbosity: int = 1
     #: Whether the supervisor sends the socket of a fork server before its first message.
@@ -131,7 +132,7 @@ def prepare_for_jobs(overrides: Overrides) -> None:
     from django_belay import conf, steps
 
     for extension in registry.extensions:
-        extension.start_worker()
+        extension.start_worker(max_rss_bytes=overrides.max_rss_bytes)
     configure_logging(overrides.verbosity)
     steps.is_worker = True
     if conf.get().patch_stdlib:
