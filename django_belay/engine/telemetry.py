@@ -5,6 +5,7 @@ The engine does not import Django. Connection cleanup and Django signals are sup
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -77,6 +78,7 @@ class Hooks:
         around_attempt: Entered around an attempt, including its log records and signals.
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
+        before_process: Called with the socket of a new job process, before anything else is sent on it.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
         watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
         is_sensitive: Whether the project has marked a function's parameter, given by name, as a secret.
@@ -99,6 +101,7 @@ class Hooks:
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
+    before_process: Callable[[socket.socket], None] = lambda _: None
     connections_need_reset: Callable[[], bool] | None = None
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
     watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple

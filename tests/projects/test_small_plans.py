@@ -110,3 +110,26 @@ def test_default_worker_runs_ten_jobs_at_once_and_leaves_a_fifth(project):
     project.work()
     assert project.sql("SELECT DISTINCT state FROM belay_jobs") == [("succeeded",)]
     assert max(map(int, project.notes())) <= 16
+
+
+def test_isolated_jobs_use_the_room_that_other_clients_leave(project):
+    project.create(
+        """
+        import time
+
+        @job(max_attempts=1, isolation="process")
+        def sync(ctx):
+            ctx.step("page", int)
+            note(query("SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
+                       "AND application_name = 'belay-isolated'"))
+            time.sleep(0.5)
+        """
+    )
+    project.python("sync.enqueue_many([{}] * 6)")
+    project.sql(f"ALTER DATABASE {project.database['NAME']} CONNECTION LIMIT 20")
+    with ExitStack() as stack:
+        for _ in range(12):
+            stack.enter_context(project.connect())
+        project.work()
+    assert project.sql("SELECT DISTINCT state, attempt FROM belay_jobs") == [("succeeded", 1)]
+    assert max(map(int, project.notes())) <= 2  # The previous job's session may still be closing.

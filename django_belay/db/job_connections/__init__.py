@@ -2,16 +2,17 @@
 
 ``binding`` ties each connection to the attempt that uses it, ``budget`` limits how many are open, and
 ``postgres`` resets and reuses them between jobs. Behind a pooler, ``transactions`` and ``admission`` keep a
-server connection free for the storage.
+server connection free for the storage. ``headroom`` admits isolated jobs, whose processes send it ``reports``.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.cache import caches
 from django.db import DEFAULT_DB_ALIAS, Error, connections
@@ -20,9 +21,13 @@ from django_belay import conf
 from django_belay._compat.django import clear_query_log, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.budget import Budget, django_pool_size
+from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
 
-# An isolated job has one connection for the ORM and one for its steps.
+if TYPE_CHECKING:
+    from django_belay.db.job_connections.headroom import Headroom
+
+# An isolated job has one connection for the ORM and one for its steps. An extension's task has only the first.
 CONNECTIONS_PER_PROCESS = 2
 
 
@@ -38,6 +43,9 @@ class JobConnections:
         self._logs_budget = logs_budget
         self._thread = threading.local()
         self._pools: dict[str, Any] = {}
+        self._headroom: Headroom | None = None
+        self._lock = threading.Lock()
+        self.reports = Reports()
         watch_new_connections(self._bind)
         for connection in connections.all(initialized_only=True):
             connection.close()
@@ -81,11 +89,31 @@ class JobConnections:
     @contextmanager
     def reserve_for_process(self, run: Run, timeout_s: float) -> Iterator[bool]:
         """Count an isolated job against the default database's budget. Yield false if there is no room."""
-        if connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
+        if DEFAULT_DB_ALIAS not in self._pools and connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
             yield True
             return
-        with self._pools[DEFAULT_DB_ALIAS].budget.reserve(CONNECTIONS_PER_PROCESS, run, timeout_s) as granted:
-            yield granted
+        count = 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
+        budget, deadline = self._pools[DEFAULT_DB_ALIAS].budget, time.monotonic() + timeout_s
+        # This wait is outside the budget's queue, where it would hold up jobs that can reuse a connection.
+        headroom = self._get_headroom()
+        if headroom and not headroom.acquire(count, run, timeout_s):
+            yield False
+            return
+        try:
+            with budget.reserve(count, run, deadline - time.monotonic()) as granted:
+                yield granted
+        finally:
+            if headroom:
+                headroom.release(count)
+
+    def _get_headroom(self) -> Headroom | None:
+        with self._lock:
+            if self._headroom is None and not conf.get().job_connections:
+                from django_belay.db.job_connections.headroom import Headroom  # It needs libpq.
+
+                pool = self._pools[DEFAULT_DB_ALIAS]
+                self._headroom = Headroom(pool, self.reports, processes=self._processes)
+            return self._headroom
 
     def _is_job_thread(self) -> bool:
         return hasattr(self._thread, "runs_jobs")

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -89,6 +89,9 @@ class Budget:
     def note_full(self) -> None:
         """Lower the limit to the connections in use. It then grows by one per second."""
         self._full_at, self._held_when_full = time.monotonic(), self.in_use + self._reserved
+        self.warn_full()
+
+    def warn_full(self) -> None:
         self._warn("Database %r has few connections left; jobs are waiting for one.")
 
     def acquire(self, run: Run | None, *, wait: bool) -> None:
@@ -124,7 +127,9 @@ class Budget:
                 self._reserved += count
             return granted
 
-        granted = self._wait(take, run, timeout_s)
+        with self._lock:
+            granted = not (self._waiters or run.pending) and take()
+        granted = granted or self._wait(take, run, timeout_s)
         try:
             yield granted
         finally:
@@ -175,6 +180,11 @@ class Budget:
     def _wake_next(self) -> None:
         if self._waiters:
             self._waiters[0].set()
+
+
+def find_room(limits: Iterable[tuple[int, int]]) -> float:
+    """Return how many connections are free below ``HIGH_WATER``. Above it, the result is negative."""
+    return min((int(capacity * HIGH_WATER) - used for capacity, used in limits), default=math.inf)
 
 
 def django_pool_size(database: Mapping[str, Any]) -> int | None:

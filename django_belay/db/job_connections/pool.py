@@ -24,7 +24,7 @@ import psycopg
 from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
-from django_belay.db.job_connections.budget import HIGH_WATER, Budget
+from django_belay.db.job_connections.budget import Budget, find_room
 from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.capacity import Limit, read_limits
 from django_belay.storage.postgres.pooler import is_pooled
@@ -174,7 +174,7 @@ class Pool:
 
     def _count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
         limits = read_limits(connection)
-        self._room = min((int(capacity * HIGH_WATER) - used for capacity, used in limits), default=math.inf)
+        self._room = find_room(limits)
         self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
         return limits
 

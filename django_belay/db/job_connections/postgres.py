@@ -154,7 +154,7 @@ class PostgresBinding(Binding):
     def _is_shortage(self, error: BaseException) -> bool:
         if isinstance(error, PoolTimeout):  # The pool also times out if the server is unreachable.
             return bool(self._pool.holders)
-        return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
+        return is_server_full(error)
 
     def _open(self, params: dict[str, Any]) -> Any:
         """Skip connections in Django's pool that the server has closed, as after a restart, or are stale."""
@@ -236,6 +236,10 @@ class PostgresBinding(Binding):
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._pool.process_id
+
+
+def is_server_full(error: BaseException) -> bool:
+    return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
 
 
 def _has_unread_result(connection: psycopg.Connection[Any]) -> bool:

@@ -288,6 +288,7 @@ class _JobProcess:
         self._server = server
         self._services = services
         worker_socket, job_socket = socket.socketpair()
+        services.hooks.before_process(worker_socket)
         self.connection = Connection(worker_socket.detach())
         self.connection.send(kind)
         with job_socket:  # An open copy would prevent EOF when the process exits.

@@ -38,8 +38,11 @@ def run(control: socket.socket, overrides: Overrides) -> int:
     with exit_if_misconfigured():
         prepare_for_jobs(overrides)
 
+    from django.db.backends.signals import connection_created
+
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
+    from django_belay.db.job_connections.reports import Reporter
     from django_belay.engine.services import Services
     from django_belay.engine.worker.job_process import run_jobs
     from django_belay.management.processes.hooks import worker_hooks
@@ -52,6 +55,7 @@ def run(control: socket.socket, overrides: Overrides) -> int:
     control.setblocking(True)
 
     def run_fork(job_socket: socket.socket) -> int:
+        connection_created.connect(Reporter(job_socket).report, weak=False)
         open_storage = partial(db.storage_for_worker, pool_size=POOL_SIZE, application_name="belay-isolated")
         services = Services(
             storage=open_storage(),

@@ -25,6 +25,11 @@ class Limit(NamedTuple):
     used: int
 
 
+def read_backends(connection: psycopg.Connection[Any]) -> set[int]:
+    """Return the process IDs of the server's sessions."""
+    return {pid for (pid,) in connection.execute("SELECT pid FROM pg_stat_get_activity(NULL)", prepare=False)}
+
+
 def read_limits(connection: psycopg.Connection[Any]) -> list[Limit]:
     """Return the limits that apply to a connection in autocommit mode, or none if the server hides them."""
     try:

@@ -1,0 +1,136 @@
+"""Holds back isolated jobs whose connections would take the server past ``HIGH_WATER``.
+
+Suppose that the server allows 20 connections and has 15, four of which belong to this worker's task processes.
+There is room for one more, so five tasks may run, whether those four processes are now busy or idle.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import Counter, deque
+from contextlib import closing
+
+from django.db import DEFAULT_DB_ALIAS
+
+from django_belay.db.connect import open_connection
+from django_belay.db.job_connections.budget import MINIMUM, WORKER_SHARE, find_room
+from django_belay.db.job_connections.pool import Pool
+from django_belay.db.job_connections.postgres import is_server_full
+from django_belay.db.job_connections.reports import Reports
+from django_belay.engine.run import Run
+from django_belay.storage.postgres.capacity import Limit, read_backends, read_limits
+from django_belay.storage.postgres.pooler import is_pooled
+
+#: How often to count while jobs wait, while they overlap, and while they run one at a time.
+WAITING_INTERVAL_S, BUSY_INTERVAL_S, QUIET_INTERVAL_S = 1.0, 3.0, 30.0
+#: If the last count is older than this, a job waits for a new one, but for at most ``COUNT_WAIT_S``.
+MAX_AGE_S = 6.0
+COUNT_WAIT_S = 2.0
+#: The connections that stay free if two workers count at the same time, and then both start jobs.
+SPARE = 4
+#: At the first count, workers that start together have yet to open some of their own connections.
+STARTING_SPARE = 8
+
+_CHECK_S = 0.2
+_PARAMS = {"application_name": "belay-count", "connect_timeout": 5, "tcp_user_timeout": 5000}
+
+
+class Headroom:
+    """Admits isolated jobs in order. It counts in a thread, on a connection that it closes at once."""
+
+    def __init__(self, pool: Pool, reports: Reports, *, processes: int) -> None:
+        self._pool = pool
+        self._reports = reports
+        self._processes = processes
+        self._changed = threading.Condition()
+        self._waiters: deque[Run] = deque()
+        self._jobs = self._reserved = 0
+        self._ceiling = math.inf
+        self._counted_at = -math.inf
+        self._counting_since: float | None = None
+        self._owners: dict[int, int] = {}  # Job processes, by server process.
+
+    def acquire(self, count: int, run: Run, timeout_s: float) -> bool:
+        """Reserve a job's connections. Return false on timeout or interruption."""
+        with self._changed:
+            if not self._waiters and self._take(count):
+                return True
+            deadline = time.monotonic() + timeout_s
+            self._waiters.append(run)
+            try:
+                while not run.pending and time.monotonic() < deadline:
+                    if self._waiters[0] is run and self._take(count):
+                        return True
+                    self._changed.wait(min(_CHECK_S, timeout_s))
+                return False
+            finally:
+                self._waiters.remove(run)
+                self._changed.notify_all()
+
+    def release(self, count: int) -> None:
+        with self._changed:
+            self._jobs -= 1
+            self._reserved -= count
+            self._changed.notify_all()
+
+    def _take(self, count: int) -> bool:
+        if self._pool.is_direct is not False and not self._has_room(count):
+            return False
+        self._jobs += 1
+        self._reserved += count
+        return True
+
+    def _has_room(self, count: int) -> bool:
+        if not self._jobs:
+            self._count_if_due(QUIET_INTERVAL_S)  # This keeps the reports from filling their pipe.
+            return True
+        fits = self._reserved + count <= self._ceiling
+        self._count_if_due(BUSY_INTERVAL_S if fits else WAITING_INTERVAL_S)
+        now, since = time.monotonic(), self._counting_since
+        if since is not None and now - self._counted_at > MAX_AGE_S and now - since < COUNT_WAIT_S:
+            return False
+        if not fits:
+            self._pool.budget.warn_full()
+        return fits
+
+    def _count_if_due(self, interval_s: float) -> None:
+        if self._counting_since is None and time.monotonic() - self._counted_at > interval_s:
+            try:
+                threading.Thread(target=self._update, name="belay-count", daemon=True).start()
+            except RuntimeError:  # No thread is available. The next job tries again.
+                return
+            self._counting_since = time.monotonic()
+
+    def _update(self) -> None:
+        try:
+            ceiling = self._find_ceiling(self._count())
+        except Exception as error:  # A job that needs the database reports the error itself.
+            ceiling = 0 if is_server_full(error) else math.inf
+        with self._changed:
+            self._ceiling, self._counted_at, self._counting_since = ceiling, time.monotonic(), None
+            self._changed.notify_all()
+
+    def _count(self) -> list[Limit]:
+        """Return the limits without the counting connection, and forget the connections that have closed."""
+        with closing(open_connection(DEFAULT_DB_ALIAS, _PARAMS)) as connection:
+            if is_pooled(connection):
+                return []
+            self._owners.update(self._reports.read())
+            with connection.transaction():  # Both queries see the same sessions.
+                limits, backends = read_limits(connection), read_backends(connection)
+        self._owners = {backend: self._owners[backend] for backend in backends & self._owners.keys()}
+        return [Limit(capacity, used - 1) for capacity, used in limits]
+
+    def _find_ceiling(self, limits: list[Limit]) -> float:
+        """Return how many connections jobs may reserve: those that their processes have, plus the room."""
+        if not limits:
+            return math.inf
+        # A connection that no job has reserved, such as that of a task's thread, counts as another client's.
+        held = Counter(self._owners.values())
+        own = len(held) + min(sum(count > 1 for count in held.values()), self._reserved - self._jobs)
+        free = min(capacity - used for capacity, used in limits)
+        spare = STARTING_SPARE if self._counted_at == -math.inf else SPARE
+        share = math.ceil((free - spare) * WORKER_SHARE / self._processes)
+        return own + min(find_room(limits), max(share, MINIMUM))

@@ -1,0 +1,140 @@
+"""Isolated jobs leave a fifth of the server's connections to other clients."""
+
+import math
+import socket
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+import psycopg
+import pytest
+from django.db import connections
+
+from django_belay.db.job_connections import JobConnections, headroom
+from django_belay.db.job_connections.reports import Reporter
+from django_belay.exceptions import Shutdown
+from tests.integration.workers import eventually
+from tests.unit.engine.factories import make_run
+
+
+class Worker:
+    def __init__(self, stack):
+        self._stack = stack
+        with (
+            patch.object(connections, "create_connection", connections.create_connection),
+            ThreadPoolExecutor(1) as thread,
+        ):
+            self.manager = thread.submit(JobConnections, processes=1, logs_budget=False).result()
+        self.manager._bind(Mock(alias="default", vendor="postgresql"))
+        self.gate = self.manager._get_headroom()
+
+    def reserve(self, timeout_s=0, *, is_task=True, run=None):
+        run = run or make_run()
+        run.definition = replace(run.definition, extension=Mock() if is_task else None)
+        return self.manager.reserve_for_process(run, timeout_s)
+
+    def start(self, count=12, **options):
+        """Try to start jobs, and return how many were admitted."""
+        admitted = 0
+        for _ in range(count):
+            admitted += self._stack.enter_context(self.reserve(**options))
+            eventually(lambda: not self.gate or self.gate._counting_since is None)
+        return admitted
+
+    def report(self, process, opened):
+        ours, theirs = socket.socketpair()
+        with ours, theirs, patch("os.getpid", lambda: process):
+            self.manager.reports.share(ours)
+            Reporter(theirs).report(SimpleNamespace(alias="default", vendor="postgresql", connection=opened))
+
+
+@pytest.fixture
+def plan(postgres_server, monkeypatch):
+    """Count as a role that may have 20 connections."""
+    role = f"plan_{uuid.uuid4().hex}"
+    params = {**postgres_server.parameters, "autocommit": True}
+    with psycopg.connect(**params) as admin, ExitStack() as stack:
+        admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'test' CONNECTION LIMIT 20")
+        stack.callback(admin.execute, f"DROP ROLE {role}")
+
+        def connect():
+            return stack.enter_context(
+                closing(psycopg.connect(**params | {"user": role, "password": "test"}))
+            )
+
+        def settle(count):
+            query = "SELECT count(*) FROM pg_stat_activity WHERE usename = %s"
+            eventually(lambda: admin.execute(query, [role]).fetchone() == (count,))
+
+        counter = Mock(side_effect=lambda *_: connect())
+        monkeypatch.setattr(headroom, "open_connection", counter)
+        for name in ("WAITING_INTERVAL_S", "BUSY_INTERVAL_S", "COUNT_WAIT_S"):
+            monkeypatch.setattr(headroom, name, 600)
+        yield SimpleNamespace(
+            connect=lambda count: [connect() for _ in range(count)],
+            worker=lambda: Worker(stack),
+            settle=settle,
+            counter=counter,
+        )
+
+
+def test_jobs_fill_the_room_and_one_always_starts(plan):
+    used = 0
+    # With 4 in use, a worker leaves room to another one that counts at the same time.
+    for total, is_task, expected in [
+        (4, True, 4),
+        (4, False, 2),
+        (14, True, 2),
+        (17, False, 1),
+        (20, True, 1),
+    ]:
+        used += len(plan.connect(total - used))
+        assert plan.worker().start(is_task=is_task) == expected
+        plan.settle(total)
+    assert plan.counter.call_count == 5
+
+
+def test_connections_of_idle_processes_count_once(plan):
+    worker, opened = plan.worker(), plan.connect(17)
+    for process, connection in zip([1, 2, 3, 3, 4], opened, strict=False):
+        worker.report(process, connection)
+    opened[4].close()
+    plan.settle(16)
+    assert worker.start() == 3
+
+
+def test_waiting_job_starts_when_other_clients_leave(plan, monkeypatch):
+    worker, opened = plan.worker(), plan.connect(16)
+    assert worker.start() == 1
+    interrupted = make_run()
+    interrupted.pending = Shutdown
+    assert not worker.start(1, timeout_s=math.inf, run=interrupted)
+    for connection in opened:
+        connection.close()
+    monkeypatch.setattr(headroom, "WAITING_INTERVAL_S", 0)
+    assert worker.start(1, timeout_s=10)
+
+
+@pytest.mark.parametrize("reason", ["setting", "pooler", "outage"])
+def test_limit_does_not_apply(plan, settings, monkeypatch, reason):
+    if reason == "setting":
+        settings.BELAY = {**settings.BELAY, "JOB_CONNECTIONS": 12}
+    elif reason == "pooler":
+        monkeypatch.setattr(headroom, "is_pooled", lambda _: True)
+    else:
+        plan.counter.side_effect = psycopg.OperationalError("connection refused")
+    assert plan.worker().start() == 12
+
+
+def test_second_job_waits_for_the_count_but_not_for_long(plan, monkeypatch):
+    worker, finish = plan.worker(), threading.Event()
+    plan.counter.side_effect = lambda *_: finish.wait(60)
+    with worker.reserve() as first, worker.reserve() as second:
+        monkeypatch.setattr(headroom, "COUNT_WAIT_S", 0)
+        with worker.reserve() as third:
+            finish.set()
+    assert (first, second, third) == (True, False, True)
