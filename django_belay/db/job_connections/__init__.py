@@ -95,7 +95,7 @@ class JobConnections:
         count = 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
         budget, deadline = self._pools[DEFAULT_DB_ALIAS].budget, time.monotonic() + timeout_s
         # This wait is outside the budget's queue, where it would hold up jobs that can reuse a connection.
-        headroom = self._get_headroom()
+        headroom = self._headroom or self._get_headroom()
         if headroom and not headroom.acquire(count, run, timeout_s):
             yield False
             return

@@ -73,7 +73,8 @@ class Headroom:
         with self._changed:
             self._jobs -= 1
             self._reserved -= count
-            self._changed.notify_all()
+            if self._waiters:
+                self._changed.notify_all()
 
     def _take(self, count: int) -> bool:
         if self._pool.is_direct is not False and not self._has_room(count):
