@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
-import selectors
+import select
 import threading
 import time
 from bisect import bisect
@@ -100,7 +100,7 @@ class Pool:
     def get(self, params: dict[str, Any]) -> Session:
         """Return an idle session that was opened with these parameters, or open one."""
         # Some backends generate a password or an adapter context for every connection.
-        target = {name: params[name] for name in params.keys() - {"password", "context", "cursor_factory"}}
+        target = {**params, "password": None, "context": None, "cursor_factory": None}
         while session := self._take_idle():
             if (
                 session.target == target
@@ -276,9 +276,9 @@ def _reset_query(time_zone: str) -> bytes:
 
 
 def _wait_readable(socket: int) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(socket, selectors.EVENT_READ)
-        return bool(selector.select(RESET_TIMEOUT_S))
+    poller = select.poll()
+    poller.register(socket, select.POLLIN)
+    return bool(poller.poll(RESET_TIMEOUT_S * 1000))
 
 
 def _client_state(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:
