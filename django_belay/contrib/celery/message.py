@@ -20,6 +20,7 @@ logger = get_logger("django_belay.client")
 
 #: The arguments of ``publish()`` that only concern a broker. The others are properties of the message.
 _BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_policy", "timeout")
+_SCALARS = (str, int, float, type(None))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +67,7 @@ class Message:
 
     def to_json(self) -> JSON:
         properties = {
-            name: item if isinstance(item, str | int | float | None) else {"json": json.dumps(item)}
+            name: item if isinstance(item, _SCALARS) else {"json": json.dumps(item)}
             for name, item in self.properties.items()
         }
         return {**vars(self), "headers": json.dumps(self.headers), "properties": properties}
@@ -130,6 +131,8 @@ class Message:
 
 
 def _is_storable(name: str, value: object) -> bool:
+    if isinstance(value, _SCALARS):
+        return True
     try:
         json.dumps(value)
     except (TypeError, ValueError):  # RabbitMQ accepts such an option, for example one for a router.

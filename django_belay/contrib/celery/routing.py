@@ -53,7 +53,7 @@ def job_options(app: Celery, name: str, options: Mapping[str, Any]) -> dict[str,
     max_retries = getattr(app.tasks.get(name), "max_retries", None) or 0
     return {
         "queue": find_queue(app, options),
-        "priority": -priority if _is_high_priority_first(app) else priority,
+        "priority": -priority if priority and _is_high_priority_first(app) else priority,
         "max_attempts": max(MIN_ATTEMPTS, int(min(max_retries, 10_000)) + 1 + SPARE_ATTEMPTS),
     }
 

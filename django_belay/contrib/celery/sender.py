@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from celery import Celery, Task
@@ -92,7 +92,6 @@ class JobProducer:
             _enqueue(job, survives_rollback=_survives_rollback(self._app.tasks.get(message.name)))
 
     def _build_job(self, message: Message, options: dict[str, Any]) -> NewJob:
-        options["run_after"] = message.get_time("eta", self._app)
         # The worker reads only the message. "args" and "kwargs" are for the admin.
         value = {
             "args": clean_text(str(message.headers.get("argsrepr")), max_bytes=TEXT_BYTES),
@@ -101,13 +100,19 @@ class JobProducer:
         }
         if (run := current_task_run.get()) is not None:
             value["sent_by"] = [run.context.id, run.retries]
-        validated = merge_options(JobOptions(), options, where=message.name, allowed=OF_THE_ROW)
+        validated = _validate_options(message.name, **options, run_after=message.get_time("eta", self._app))
         build = partial(enqueue.build_foreign_job, message.name, options=validated, now=conf.clock().now())
         try:
             job = build(value)
         except PayloadTooLarge:  # Released workers cannot read a compressed message, so it is a last resort.
             job = build({**value, "message": message.compress().to_json()})
-        return replace(job, unique_key=unique_key(message.task_id), unique_mode="always")
+        job.unique_key, job.unique_mode = unique_key(message.task_id), "always"
+        return job
+
+
+@lru_cache(maxsize=256)
+def _validate_options(name: str, **options: Any) -> JobOptions:
+    return merge_options(JobOptions(), options, where=name, allowed=OF_THE_ROW)
 
 
 def _survives_rollback(task: Task | None) -> bool:

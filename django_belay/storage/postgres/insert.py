@@ -39,6 +39,10 @@ _SHARED = (
 _get_shared = attrgetter(*_SHARED)
 _get_rest = attrgetter("state", *(name for name in _OPTIONAL if name not in _SHARED))
 _DEFAULTS = _get_rest(NewJob(kind=""))
+# The insert_unique statement also takes a unique key.
+_UNIQUE = (*_SHARED, "unique_key", "unique_mode")
+_get_unique_rest = attrgetter("state", *(name for name in _OPTIONAL if name not in _UNIQUE))
+_UNIQUE_DEFAULTS = _get_unique_rest(NewJob(kind=""))
 
 _ID_CONFLICT = (
     "Could not insert a job because its ID is already in use. Nothing was inserted. The sequence of "
@@ -52,6 +56,8 @@ class InsertMixin(PinMixin, LineMixin):
         if not jobs:
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
+        if len(jobs) == 1 and _is_plain_unique(jobs[0]):
+            return _insert_unique(self.session.run, jobs[0], pokes=pokes, now=now)
         parent = self._find_pin([jobs[0].parent_id])
         insert = _insert_uniform if _are_uniform(jobs) else partial(insert_rows, parent=parent)
         # Jobs without a key take one statement, and a spawn completes a partial insert when it is repeated (§8.4).
@@ -120,6 +126,23 @@ def _insert_uniform(
     )
     rows = _run_insert(run, "insert_uniform", params)
     return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(rows)]
+
+
+def _is_plain_unique(job: NewJob) -> bool:
+    """Return whether a ready job keeps its unique key when it finishes, and has no workflow, schedule or parent."""
+    return job.unique_mode in ("window", "always") and _get_unique_rest(job) == _UNIQUE_DEFAULTS
+
+
+def _insert_unique(run: Run, job: NewJob, *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
+    params = {name: getattr(job, name) for name in _UNIQUE} | {
+        "meta": json_text(job.meta),
+        "input": json_text(job.input),
+        "poke": notify.build_payloads(pokes).get(job.queue),
+        "now": now,
+    }
+    if not (rows := run("insert_unique", params)):
+        return insert_rows(run, [job], pokes=pokes, now=now)
+    return [Inserted(job_id=job_id, state=state, duplicate=duplicate) for job_id, state, duplicate in rows]
 
 
 def _run_insert(run: Run, name: str, params: Params) -> Rows:

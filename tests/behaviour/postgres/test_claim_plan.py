@@ -546,3 +546,13 @@ def test_cleanup_scan_does_not_read_older_jobs(connection: psycopg.Connection[An
     )
     connection.execute("ANALYZE belay_jobs")
     assert_reads_few_rows(explain(connection, "find_needing_cleanup", {"since": NOW, "limit": 200}))
+
+
+def test_unique_insert_uses_the_index_of_a_small_table(connection: psycopg.Connection[Any]) -> None:
+    """A prepared statement keeps this plan while the table grows."""
+    params: dict[str, Any] = dict.fromkeys(statements.numbered_statement("insert_unique")[1])
+    params |= {"kind": "k", "queue": "q", "input": "{}", "meta": "{}", "priority": 0, "max_attempts": 1}
+    params |= {"unique_key": "a", "unique_mode": "always", "now": NOW}
+    connection.execute(statement("insert_unique").encode(), params)
+    connection.execute("ANALYZE belay_jobs")
+    assert "Seq Scan" not in [node["Node Type"] for node in explain(connection, "insert_unique", params)]

@@ -207,6 +207,7 @@ def test_duplicate_does_not_consume_id(
     store.insert_jobs(jobs, now=clock.now())
     before = connection.execute("SELECT last_value FROM belay_jobs_id_seq").fetchone()
     assert all(result.duplicate for result in store.insert_jobs(jobs, now=clock.now()))
+    assert all(store.insert_jobs([job], now=clock.now())[0].duplicate for job in jobs)
     assert connection.execute("SELECT last_value FROM belay_jobs_id_seq").fetchone() == before
 
 
@@ -280,20 +281,21 @@ def test_key_is_free_if_concurrent_holder_rolls_back(
     assert count_jobs(store) == 1
 
 
+@pytest.mark.parametrize(("mode", "keys"), [("incomplete", "ab"), ("always", "a")])
 def test_concurrently_committed_holder_is_returned_as_duplicate(
-    store: Storage, clock: SimClock, behaviour_params: dict[str, str]
+    store: Storage, clock: SimClock, behaviour_params: dict[str, str], mode: UniqueMode, keys: str
 ) -> None:
     with psycopg.connect(**behaviour_params) as other:
         row = other.execute(
             "INSERT INTO belay_jobs (kind, queue, unique_key, unique_mode, inserted_at) "
-            "VALUES ('k', 'q', 'a', 'incomplete', %s) RETURNING id",
-            (clock.now(),),
+            "VALUES ('k', 'q', 'a', %s, %s) RETURNING id",
+            (mode, clock.now()),
         ).fetchone()
         assert row is not None
         results: list[Inserted] = []
         thread = threading.Thread(
             target=lambda: results.extend(
-                store.insert_jobs([unique_job("a"), unique_job("b")], now=clock.now())
+                store.insert_jobs([unique_job(key, mode) for key in keys], now=clock.now())
             )
         )
         thread.start()
@@ -301,7 +303,7 @@ def test_concurrently_committed_holder_is_returned_as_duplicate(
         other.commit()
         thread.join(20)
     assert results[0] == Inserted(job_id=row[0], state="ready", duplicate=True)
-    assert not results[1].duplicate
+    assert [result.duplicate for result in results] == [key == "a" for key in keys]
 
 
 @pytest.mark.parametrize("mode", ["incomplete", "window", "always"])
@@ -377,6 +379,18 @@ def test_no_notification_when_disabled_or_no_new_job_is_due(
     assert read_notifications() == []
 
 
+def test_unique_job_notifies_only_if_it_is_new_and_due(
+    make_postgres_store: Callable[..., PostgresStore],
+    clock: SimClock,
+    read_notifications: Callable[[], list[str]],
+) -> None:
+    store = make_postgres_store(poke=PokePolicy(mode="always"))
+    later = clock.now() + timedelta(seconds=1)
+    for key, queue, ready_at in (("a", "new", None), ("a", "duplicate", None), ("b", "later", later)):
+        store.insert_jobs([unique_job(key, "always", queue=queue, ready_at=ready_at)], now=clock.now())
+    assert read_notifications() == ['{"t":"p","q":"new"}']
+
+
 def test_oversized_notification_is_skipped(
     make_postgres_store: Callable[..., PostgresStore],
     clock: SimClock,
@@ -407,6 +421,10 @@ def test_insert_uses_one_round_trip(
     children = [NewJob(kind="k", parent_id=1, unique_key=key, unique_mode="always") for key in "bc"]
     store.insert_jobs(children, now=clock.now())
     assert statements == ["insert_jobs", "insert_jobs"]
+    statements.clear()
+    for mode in ("always", "window"):
+        store.insert_jobs([unique_job("d", mode)], now=clock.now())
+    assert statements == ["insert_unique", "insert_unique"]
 
 
 def test_plain_insert_stores_the_same_rows_as_a_mixed_batch(store: Storage, clock: SimClock) -> None:
@@ -427,6 +445,8 @@ def test_plain_insert_stores_the_same_rows_as_a_mixed_batch(store: Storage, cloc
         return [replace(store.get_job(row.job_id), id=0) for row in store.insert_jobs(batch, now=clock.now())]
 
     assert insert(jobs) == insert([*jobs, unique_job("a")])[:-1]
+    key: dict[str, Any] = {"unique_key": "b", "unique_mode": "window"}
+    assert insert([replace(jobs[1], **key)]) == [replace(insert(jobs)[1], **key)]
 
 
 @pytest.mark.parametrize(("name", "value"), [("meta", {"a": True}), ("priority", 1), ("parent_id", 1)])

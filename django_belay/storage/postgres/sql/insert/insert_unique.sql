@@ -1,0 +1,24 @@
+-- insert_unique · contract §5.1, §5.2, §9.2 · belay_jobs_unique_window_idx
+-- Insert one job whose unique mode is 'window' or 'always', or return the holder of its key. This is much cheaper
+-- to plan and to start than insert_jobs. Returns no row after a conflict with a job that it cannot see.
+-- The lookup steers the planner as _held_calls.sql does, because a plan made for a small table would scan it.
+WITH holder AS (
+  SELECT j.id, j.state FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+   WHERE j.unique_key = ANY (ARRAY[(SELECT %(unique_key)s::text)]) AND j.unique_mode IN ('window', 'always')
+   ORDER BY j.unique_key LIMIT 1
+),
+added AS (
+  INSERT INTO belay_jobs (
+    kind, queue, input, meta, priority, max_attempts, partition_key, budget_usd_micros, budget_tokens,
+    unique_key, unique_mode, ready_at, inserted_at)
+  SELECT %(kind)s::text, %(queue)s::text, %(input)s::jsonb, %(meta)s::jsonb, (%(priority)s)::int,
+         %(max_attempts)s::int, %(partition_key)s::text, %(budget_usd_micros)s::bigint, %(budget_tokens)s::bigint,
+         %(unique_key)s::text, %(unique_mode)s::text,
+         COALESCE(%(ready_at)s::timestamptz, %(now)s::timestamptz), %(now)s::timestamptz
+   WHERE NOT EXISTS (SELECT FROM holder)
+  ON CONFLICT DO NOTHING
+  RETURNING id, state, (SELECT pg_notify({channel}, %(poke)s::text) WHERE %(poke)s::text IS NOT NULL) IS NULL
+)
+SELECT a.id, a.state, false FROM added AS a
+UNION ALL
+SELECT h.id, h.state, true FROM holder AS h
