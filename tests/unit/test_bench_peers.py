@@ -16,7 +16,7 @@ from soak.bench.peers.measurements import check_acks, drain
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import SCENARIOS, schedule
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
@@ -59,6 +59,17 @@ def test_workloads_are_shown_at_both_distances() -> None:
     assert f"| Sequential calls (ms) | {OURS} | 12.5 | – |" in text
 
 
+def test_every_case_of_the_bridge_is_shown_in_its_place() -> None:
+    cases = {
+        label: [{"rate" if case.backlog else "send_ms": 10 * case.processes + case.is_distant}]
+        for label, case in SCENARIOS["bridge"].cases.items()
+    }
+    text = page.render(make_results({"bridge": cases}))
+    for title, cells in (("2 (tasks/s)", "20 | 21"), ("10 (tasks/s)", "100 | 101"), ("(ms)", "10 | 11")):
+        assert f"{title} | {BRIDGE.name} | {cells} |\n|  | {CELERY.name} | {cells} |" in text
+    assert f"`enqueue()` (ms) | {OURS} | 10 | 11 |" in text
+
+
 def test_job_that_skips_calls_fails_the_measurement() -> None:
     with pytest.raises(RuntimeError, match="wrong result"):
         probe.time_calls(lambda count: 1, 3)
@@ -79,7 +90,7 @@ def test_readme_quotes_persistent_connections_and_the_fewest_successful_runs() -
     text = " ".join(readme.render(make_results(scenarios | {"orm": orm}), original).split())
     assert "about 3,000 no-op jobs per second at the default concurrency, or 0.76 times" in text
     assert "0.50 times the rate of Celery" in text
-    assert "3.00 times the rate of DBOS. These are medians of 2 runs." in text
+    assert "3.00 times the rate of DBOS. These are medians of at least 2 runs." in text
     assert "no-op jobs" not in readme.render(make_results(scenarios), original)
 
 

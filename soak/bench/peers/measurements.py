@@ -80,10 +80,24 @@ def check_acks(ran: int, succeeded: int, *, slots: int) -> None:
 
 def enqueue(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     metrics = deployment.call("enqueue", ENQUEUE_S * scale)
-    enqueued, stored = metrics.pop("enqueued"), deployment.count(deployment.case.system.enqueued_sql)
-    if stored != enqueued:
-        raise MeasurementError(f"{enqueued} jobs were enqueued, but {stored} are stored.")
+    _check_enqueued(deployment, metrics.pop("enqueued"))
     yield metrics
+
+
+def drain_or_send(deployment: Deployment, scale: float) -> Iterator[Metrics]:
+    """Drain the case's backlog or, if it has none, measure the milliseconds to send one job."""
+    if deployment.case.backlog:
+        yield from drain(deployment, scale)
+    else:
+        metrics = deployment.call("time_sends", ENQUEUE_S * scale)
+        _check_enqueued(deployment, metrics.pop("enqueued"))
+        yield metrics
+
+
+def _check_enqueued(deployment: Deployment, enqueued: int) -> None:
+    system = deployment.case.system
+    if system is not CELERY and (stored := deployment.count(system.enqueued_sql)) != enqueued:
+        raise MeasurementError(f"{enqueued} jobs were enqueued, but {stored} are stored.")
 
 
 def latency(deployment: Deployment, scale: float) -> Iterator[Metrics]:

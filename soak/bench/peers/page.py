@@ -10,9 +10,9 @@ from soak.bench.peers import chart, comparisons, measurements, sizing
 from soak.bench.peers.deployment import DISTANCE_MS, DISTANT, PERSISTENT, Case
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.results import Results, Summary, format_number
-from soak.bench.peers.scenarios import RETENTION_S, SCENARIOS
+from soak.bench.peers.scenarios import BRIDGE_CONCURRENCY, RETENTION_S, SCENARIOS
 from soak.bench.peers.servers import MAX_CONNECTIONS
-from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS_POLL_S, JOURNAL
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS_POLL_S, JOURNAL
 
 MISSING = "–"
 Cell = Summary | float | str | None
@@ -33,6 +33,7 @@ def render(results: Results) -> str:
         workloads=_table(_workloads(results)),
         pgqueuer=_table(_pgqueuer(results)),
         orm=_table(_orm(results)),
+        bridge=_table(_bridge(results)),
         sizing="\n".join(f"- {line}" for line in sizing.advice(results)),
         setup=_table(_setup(results)),
         backlog=f"{Case.backlog:,}",
@@ -75,10 +76,14 @@ def _warnings(results: Results) -> str:
             lines.append(f"`{name}` was not measured.")
         elif (scale := results.scenarios[name]["setup"]["Scale"]) != "1":
             lines.append(f"`{name}` used {scale} times the durations and backlogs that this page describes.")
+    heading = 'warning "Incomplete results"' if lines else "note"
     if len({(s["setup"]["Commit"], s["setup"]["Machine"]) for s in results.scenarios.values()}) > 1:
-        lines.append("The scenarios were measured on [different commits or machines](#machine-and-versions).")
+        lines.append(
+            "The scenarios were measured on [different commits or machines](#machine-and-versions), "
+            "so compare systems only within a workload."
+        )
     items = "".join(f"    - {line}\n" for line in lines)
-    return f'\n!!! warning "Incomplete results"\n\n{items}' if lines else ""
+    return f"\n!!! {heading}\n\n{items}" if lines else ""
 
 
 def _pgqueuer(results: Results) -> Iterator[list[Cell]]:
@@ -111,6 +116,19 @@ def _orm(results: Results) -> Iterator[list[Cell]]:
         memory = results.summary("orm", system.name, "total_pss")
         rates = (results.summary("orm", system.name + variant) for variant in (PERSISTENT, ""))
         yield [system.name, *rates, memory.value if memory else None]
+
+
+def _bridge(results: Results) -> Iterator[list[Cell]]:
+    def summaries(name: str, metric: str, suffix: str = "") -> list[Cell]:
+        labels = (name + distance + PERSISTENT + suffix for distance in ("", DISTANT))
+        return [results.summary("bridge", label, metric) for label in labels]
+
+    yield ["Workload", "System", "Local", f"{DISTANCE_MS} ms away"]
+    for count in BRIDGE_CONCURRENCY:
+        for title, system in ((f"Concurrency {count} (tasks/s)", BRIDGE), ("", CELERY)):
+            yield [title, system.name, *summaries(system.name, "rate", f", concurrency {count}")]
+    for title, system in (("`delay()` (ms)", BRIDGE), ("", CELERY), ("A job's `enqueue()` (ms)", BELAY)):
+        yield [title, system.name, *summaries(system.name, "send_ms")]
 
 
 def _setup(results: Results) -> Iterator[list[Cell]]:

@@ -33,10 +33,11 @@ def _describe(results: Results) -> str:
         return ""
     plain, pgqueuer, orm, celery, steps, dbos = map(statistics.median, rates)
     cores = re.findall(r"\d+ cores", results.scenarios[PLAIN.scenario]["setup"]["Machine"])[0]
+    count = f"at least {runs}" if max(map(len, rates)) > runs else runs
     return (
         f"On {cores} shared with PostgreSQL, one worker process ran about {round(plain, -2):,.0f} no-op jobs per "
         f"second at the default concurrency, or {plain / pgqueuer:.2f} times as many as PGQueuer. Jobs that read and "
         f"save a row ran at {orm / celery:.2f} times the rate of Celery with Redis, both with persistent database "
         f"connections. Steps ran at {steps / dbos:.2f} times the rate of DBOS. "
-        + (f"These are medians of {runs} runs." if runs > 1 else "These are the results of one run.")
+        + (f"These are medians of {count} runs." if runs > 1 else "These are the results of one run.")
     )

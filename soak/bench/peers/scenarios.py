@@ -9,10 +9,21 @@ from typing import Any
 
 from soak.bench.peers.deployment import Case, Deployment
 from soak.bench.peers.drivers import probe
-from soak.bench.peers.measurements import Metrics, calls, drain, enqueue, latency, sustained
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, JOURNAL, PROCRASTINATE, TASKS_DB, System
+from soak.bench.peers.measurements import Metrics, calls, drain, drain_or_send, enqueue, latency, sustained
+from soak.bench.peers.systems import (
+    ASYNCPG,
+    BELAY,
+    BRIDGE,
+    CELERY,
+    DBOS,
+    JOURNAL,
+    PROCRASTINATE,
+    TASKS_DB,
+    System,
+)
 
 PROCESSES = (1, 2, 4, 8)
+BRIDGE_CONCURRENCY = (2, 10)
 RETENTION_S = 60
 CORES = min(10, os.cpu_count() or 1)
 PREFORK = {"concurrency": 1, "processes": 10}
@@ -52,6 +63,15 @@ def _orm(**options: Any) -> dict[str, Case]:
     )
 
 
+def _bridge() -> dict[str, Case]:
+    workload = {"job": "orm", "is_persistent": True}
+    cases = _near_and_far(BRIDGE, CELERY, BELAY, **workload, backlog=0)
+    for count in BRIDGE_CONCURRENCY:
+        drains = _near_and_far(BRIDGE, CELERY, **workload, backlog=4_000, concurrency=1, processes=count)
+        cases |= {f"{label}, concurrency {count}": case for label, case in drains.items()}
+    return cases
+
+
 _pruning = replace(BELAY, settings={"BELAY": {"RETENTION": {"succeeded": RETENTION_S}}})
 # Slower workloads have smaller backlogs, which still outlast a measurement.
 SCENARIOS = {
@@ -62,6 +82,7 @@ SCENARIOS = {
     "tenants": _shape(Case.backlog, {DBOS: 2_000}, job="tenants", limit="tenant"),
     "steps": _shape(3_000, {DBOS: 500}, job="steps"),
     "orm": Scenario(drain, _orm() | _orm(is_persistent=True)),
+    "bridge": Scenario(drain_or_send, _bridge()),
     "calls": Scenario(calls, _near_and_far(BELAY, JOURNAL, DBOS, job="calls", backlog=0)),
     "drain-100": Scenario(drain, _cases(BELAY, ASYNCPG, concurrency=100)),
     "drain-2x100": Scenario(drain, _cases(BELAY, ASYNCPG, concurrency=100, processes=2)),

@@ -56,6 +56,14 @@ CELERY = System(
     succeeded_sql="",  # Celery stores no results by default.
     apps=(),
 )
+BRIDGE = replace(
+    BELAY,
+    name="django_belay (Celery bridge)",
+    requirements=(CELERY.requirements[0], *BELAY.requirements),
+    driver=CELERY.driver,
+    worker="django belay_worker -v 0 --preload --concurrency {processes}",
+    settings={"BELAY": {"CELERY": {"APP": f"{DRIVERS}.celery_app.app"}, "QUEUES": {}}},
+)
 PROCRASTINATE = System(
     name="Procrastinate",
     requirements=("procrastinate==3.10.0", *DJANGO),

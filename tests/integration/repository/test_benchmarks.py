@@ -56,11 +56,6 @@ def test_startup(run):
     assert "belay_worker: " in run("soak.bench.startup --modules 2 --tasks 2 --rounds 1")
 
 
-@pytest.mark.usefixtures("redis_server")
-def test_celery_bridge(run):
-    assert "Bridge, threads: " in run("soak.bench.celery_bridge --tasks 5 --rounds 1")
-
-
 @pytest.mark.parametrize(
     ("storage", "last_line"), [("postgres", "mean of 2 sweeps"), ("journal", "start of a new job")]
 )

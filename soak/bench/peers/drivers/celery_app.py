@@ -1,16 +1,18 @@
-"""The Celery driver."""
+"""The driver for Celery, and for the same tasks on the bridge."""
 
 import os
 
 import django
 from celery import Celery, chain
+from django.apps import apps
 from django.conf import settings
 
-django.setup()  # The celery command imports this module before it sets up Django.
+if not apps.apps_ready:  # The celery command imports this module before it sets up Django.
+    django.setup()
 
-from soak.bench.peers.drivers import models, probe  # noqa: E402
+from soak.bench.peers.drivers import models, probe
 
-app = Celery(broker=os.environ["BENCH_REDIS"])
+app = Celery(broker=os.environ.get("BENCH_REDIS", "memory://"))
 if settings.DATABASES["default"]["CONN_MAX_AGE"] is None:
     # Without this, Celery closes the connections after every task, whatever their maximum age.
     app.conf.CELERY_DB_REUSE_MAX = 10**9
@@ -35,3 +37,7 @@ def fill(name: str, count: int) -> None:
             orm.delay(number)
         else:
             noop.delay()
+
+
+def time_sends(seconds: float) -> dict[str, float]:
+    return probe.time_sends(orm.delay, seconds)

@@ -113,6 +113,10 @@ def send(count: int) -> None:
         latency.enqueue(now)
 
 
+def time_sends(seconds: float) -> dict[str, float]:
+    return probe.time_sends(orm.enqueue, seconds)
+
+
 def time_calls(jobs: int, count: int) -> list[float]:
     return [probe.time_calls(lambda count: calls.enqueue(count).result(), count) for _ in range(jobs)]
 

@@ -70,6 +70,17 @@ def timed_batches(seconds: float, result: dict[str, float]) -> Iterator[int]:
         result["enqueued"] += jobs + size * WARM_UP_CALLS
 
 
+def time_sends(send: Callable[[int], object], seconds: float) -> dict[str, float]:
+    """Return the milliseconds per call of ``send`` after a warm-up, and the number of all calls."""
+    for number in range(WARM_UP_CALLS):
+        send(number)
+    count, start = 0, time.perf_counter()
+    while (elapsed := time.perf_counter() - start) < seconds:
+        send(count)
+        count += 1
+    return {"send_ms": 1000 * elapsed / count, "enqueued": WARM_UP_CALLS + count}
+
+
 def send_times(count: int) -> Iterator[float]:
     """Yield the current time at intervals, until the warm-up and ``count`` more jobs have run."""
     yield time.monotonic()
