@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Literal
 
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.outcome import Awaiting
 
 if TYPE_CHECKING:
     from django_belay._api.cron_job import HostedSchedule
@@ -60,6 +61,10 @@ class Extension(ABC):
     @abstractmethod
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         """Return the options of a claimed job's run, or raise ``Snooze``."""
+
+    @abstractmethod
+    def get_stop_signal(self, job: Job) -> Awaiting:
+        """Return the signal that may ask a running task to stop. The worker process polls for it."""
 
     @abstractmethod
     def on_cancel(self, job: Job) -> None:

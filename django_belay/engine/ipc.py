@@ -42,14 +42,37 @@ Message = dict[str, Any]
 UNKNOWN_QUEUE: Final = ""
 
 _LENGTH: Final = struct.Struct("!I")
-_READ_BYTES = 65536
+READ_BYTES = 65536
 SEND_TIMEOUT_S: Final = 10.0
 _LOCK_TIMEOUT_S: Final = 0.05
 
 
-def _encode(message: Message) -> bytes:
-    data = orjson.dumps(message)
+def frame(data: bytes) -> bytes:
     return _LENGTH.pack(len(data)) + data
+
+
+def split_frames(buffer: bytearray) -> list[bytearray]:
+    """Remove the complete frames from a buffer, and return their contents."""
+    frames, start = [], 0
+    while len(buffer) - start >= _LENGTH.size:
+        (length,) = _LENGTH.unpack_from(buffer, start)
+        end = start + _LENGTH.size + length
+        if len(buffer) < end:
+            break
+        frames.append(buffer[start + _LENGTH.size : end])
+        start = end
+    del buffer[:start]
+    return frames
+
+
+def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
+    """Set the kernel's timeout for either sending or receiving. Zero means none."""
+    whole, part = divmod(seconds, 1.0)
+    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(whole), int(part * 1_000_000)))
+
+
+def _encode(message: Message) -> bytes:
+    return frame(orjson.dumps(message))
 
 
 class ChannelClosed(Exception):
@@ -68,9 +91,7 @@ class Channel:
 
     def set_send_timeout(self, seconds: float) -> None:
         """Set how long a send may block before the channel is treated as closed."""
-        whole, part = divmod(seconds, 1.0)
-        limit = struct.pack("@ll", int(whole), int(part * 1_000_000))
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
+        set_timeout(self.sock, socket.SO_SNDTIMEO, seconds)
 
     def fileno(self) -> int:
         return self.sock.fileno()
@@ -116,22 +137,13 @@ class Channel:
     def receive_some(self) -> list[Message]:
         """Read once from a readable socket and return the complete messages, if any."""
         try:
-            data = self.sock.recv(_READ_BYTES)
+            data = self.sock.recv(READ_BYTES)
         except OSError as error:
             raise ChannelClosed(str(error)) from error
         if not data:
             raise ChannelClosed("The peer closed the connection.")
         self._buffer += data
-        messages, start = [], 0
-        while len(self._buffer) - start >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(self._buffer, start)
-            end = start + _LENGTH.size + length
-            if len(self._buffer) < end:
-                break
-            messages.append(orjson.loads(self._buffer[start + _LENGTH.size : end]))
-            start = end
-        del self._buffer[:start]
-        return messages
+        return [orjson.loads(data) for data in split_frames(self._buffer)]
 
     def close(self) -> None:
         self.sock.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from multiprocessing.connection import Connection
 from typing import Any
 
 from django_belay.engine.run import CancelStage, Interruption, Run
@@ -17,6 +16,10 @@ class ParkRequest:
     """The message of ``IsolatedRun.request_park()``."""
 
 
+class StopSignal:
+    """Tells a task's process to call ``Run.on_stop_signal``."""
+
+
 class IsolatedRun(Run):
     """A run whose code executes in a separate process.
 
@@ -24,11 +27,11 @@ class IsolatedRun(Run):
     lease kills it immediately, because the job may already be running elsewhere.
     """
 
-    __slots__ = ("_connection", "_interrupt_count", "_kill", "status")
+    __slots__ = ("_interrupt_count", "_kill", "_send", "status")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._connection: Connection | None = None
+        self._send: Callable[[object], None] | None = None
         self._kill: Callable[[], None] | None = None
         self._interrupt_count = 0
         self.status: int | None = None
@@ -38,23 +41,27 @@ class IsolatedRun(Run):
         """Whether the process was killed. A forwarded interrupt does not count, as the job can ignore it."""
         return self._interrupt_count > 1
 
-    def attach(self, connection: Connection, kill: Callable[[], None]) -> None:
+    def attach(self, send: Callable[[object], None], kill: Callable[[], None]) -> None:
         """Connect the run to its process and forward any pending interrupt."""
         with self._lock:
-            self._connection, self._kill = connection, kill
+            self._send, self._kill = send, kill
         if self.pending is not None:
             self.interrupt(self.pending)
 
     def detach(self) -> None:
         """Disconnect the run from a process that has reported its outcome or exited."""
         with self._lock:
-            self._connection = self._kill = None
+            self._send = self._kill = None
 
     def request_park(self) -> None:
         """Tell the job's process to park the run if one of its steps is waiting in place."""
+        self.send(ParkRequest())
+
+    def send(self, message: object) -> None:
+        """Send a message to the job's process, if it has one. Any thread may call this."""
         with self._lock, contextlib.suppress(OSError):
-            if self._connection is not None:
-                self._connection.send(ParkRequest())
+            if self._send is not None:
+                self._send(message)
 
     def advance_cancel(self, stage: CancelStage) -> None:
         super().advance_cancel(stage)
@@ -70,12 +77,12 @@ class IsolatedRun(Run):
             if self.pending is None:
                 self.pending = reason
             self._interrupt_count += 1
-            connection, kill = self._connection, self._kill
-            if connection is None or kill is None:
+            send, kill = self._send, self._kill
+            if send is None or kill is None:
                 return True
             if self._interrupt_count > 1 or self.pending is LeaseLost:
                 kill()
             else:
                 with contextlib.suppress(OSError):
-                    connection.send(f"{self.pending.__name__}:{self.cancel_reason}")
+                    send(f"{self.pending.__name__}:{self.cancel_reason}")
         return True

@@ -115,7 +115,7 @@ class Run:
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         is_retry_free: Whether the job has raised a ``RetryAfter`` that consumes no attempt.
-        prefetched_steps: The step history, if the claim loop has already read it.
+        prefetched_steps: The step history, if the worker has already read it.
         parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
             place. An empty name, which stands for code outside steps, never does.
         steps_with_timeout: The names of the steps with a timeout that the run has started.
@@ -128,6 +128,7 @@ class Run:
         keeps_process: Whether an isolated job's process may run another job afterwards.
         on_cancel_stage: Called when ``cancel_stage`` advances, for a watchdog in another process.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
+        on_stop_signal: Called in a task's process while ``Extension.get_stop_signal()`` may exist. It must not block.
         on_stuck: Called with the run if one of its steps does not stop after the step's own timeout.
         timed_steps: The run of the outermost step with a timeout in each thread, by thread ID.
     """
@@ -157,6 +158,7 @@ class Run:
         "log",
         "on_cancel_stage",
         "on_paused",
+        "on_stop_signal",
         "on_stuck",
         "parks_until",
         "pending",
@@ -198,6 +200,7 @@ class Run:
         self.is_abandoned = False
         self.keeps_process = False
         self.on_paused: Callable[[bool], None] | None = None
+        self.on_stop_signal: Callable[[], None] | None = None
         self.on_stuck: Callable[[Run], None] | None = None
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.

@@ -12,6 +12,7 @@ from django_belay.engine.held_slots import HeldSlots
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.rollups import Recorder
+from django_belay.engine.run import Run
 from django_belay.engine.telemetry import Hooks
 from django_belay.exceptions import Shutdown
 from django_belay.registry import Registry
@@ -79,6 +80,7 @@ class Services:
         crash_test: Set by ``drain(interrupt=True)``.
         in_place_waits: Set in a worker process. Without it, every run parks.
         wake_claims: Tells the process's claim loop that a job has become ready.
+        forward_calls: In an isolated process, wraps the storage so that the worker process makes its calls.
     """
 
     storage: Storage
@@ -94,6 +96,7 @@ class Services:
     in_place_waits: InPlaceWaits | None = None
     held_slots: HeldSlots = field(default_factory=HeldSlots)
     wake_claims: Callable[[], None] = lambda: None
+    forward_calls: Callable[[Run, Storage], Storage] = lambda run, storage: storage
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:

@@ -380,12 +380,12 @@ def test_celerys_test_worker_runs_tasks_without_the_broker(project):
     assert summary(project) == [("add", "ready", 0)] * 2
 
 
-def start_backlog(project, short_s, setup=""):
+def start_backlog(project, short_s, setup="", concurrency=1):
     """Run two short tasks and a blocking one in a single slot, and wait until the next is claimed ahead."""
     tasks = f"""
-        from django_belay.engine.worker import isolated_executor, producer
+        from django_belay.engine.worker import successors
 
-        isolated_executor.SHORT_S = producer.SHORT_S = {short_s}
+        successors.MAX_WAIT_S, successors.MAX_PER_SLOT = {short_s}, 1
 
         @app.task
         def work(number):
@@ -393,9 +393,9 @@ def start_backlog(project, short_s, setup=""):
             if number == 2:
                 wait_for("go")
     """
-    create(project, dedent(tasks) + dedent(setup), **QUICK_RECLAIM)
+    create(project, dedent(tasks) + dedent(setup), "CELERY_WORKER_CONCURRENCY = 1", **QUICK_RECLAIM)
     call(project, "for number in range(5): work.delay(number)")
-    worker = project.start_worker("--concurrency=1")
+    worker = project.start_worker(f"--concurrency={concurrency}")
     project.until(lambda: "2" in project.notes())
     return worker
 

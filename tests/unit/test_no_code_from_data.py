@@ -29,9 +29,7 @@ PICKLED = {
     "_compat/cpython.py:<module>": "only wraps the start of a process",
     "_compat/forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
-    "engine/isolation.py:<module>": "the worker's end of the socket pair to an isolated job",
-    "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",
-    "engine/worker/job_process.py:<module>": "the isolated job's end of the socket pair",
+    "engine/worker/pipe.py:<module>": "isolated jobs have the same privileges as their worker",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
     "management/startup.py:<module>": "runpy runs the program that started the parent process",
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celery import Celery, Task, _state, beat, bootsteps, signals
@@ -20,6 +20,9 @@ from celery.utils.dispatch import Signal
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from django_belay.engine.telemetry import worker_log
+
+#: Runs a request with the task's hooks, signals and callbacks. Returns its state, and its exception if it raised.
+Tracer = Callable[[dict[str, Any]], tuple[str, Any]]
 
 
 def extend_component(app: Celery, name: str, mixin: type) -> None:
@@ -204,9 +207,11 @@ def get_broker_connection(app: Celery) -> Any:
     return app.producer_pool.connections.connection
 
 
-def trace_task(task: Task, request: dict[str, Any]) -> tuple[str, Any]:
-    """Run a task with its hooks, signals and callbacks. Return its state, and its exception if it raised."""
-    tracer = trace.build_tracer(task.name, task, hostname=request["hostname"], app=task.app)
+def build_tracer(task: Task, hostname: str) -> Tracer:
+    return partial(_trace, trace.build_tracer(task.name, task, hostname=hostname, app=task.app))
+
+
+def _trace(tracer: Any, request: dict[str, Any]) -> tuple[str, Any]:
     info = tracer(request["id"], request["args"], request["kwargs"], request).info
     return ("SUCCESS", None) if info is None else (info.state, info.retval)
 

@@ -24,11 +24,13 @@ from django_belay import conf
 from django_belay._api.cron_job import HostedSchedule
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.outcome import Awaiting
 from django_belay.contrib.celery import _compat, beat, broker, embedded, unique_key
 from django_belay.contrib.celery.beat_host import BeatHost
 from django_belay.contrib.celery.checks import check_bridge
-from django_belay.contrib.celery.control import ControlMixin, report_cancellation
-from django_belay.contrib.celery.message import read_arguments
+from django_belay.contrib.celery.control import REVOKED, ControlMixin, report_cancellation
+from django_belay.contrib.celery.current import derive_task_id
+from django_belay.contrib.celery.message import Message, read_arguments
 from django_belay.contrib.celery.routing import (
     MIN_ATTEMPTS,
     find_default_queue,
@@ -102,6 +104,11 @@ class Bridge(Extension):
 
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         return self._worker.on_claim(self.app.tasks[definition.kind], definition.options, job, now)
+
+    def get_stop_signal(self, job: Job) -> Awaiting:
+        message = Message.from_json(job.input.get("message"))
+        task_id = message.task_id if message else derive_task_id(job)
+        return Awaiting(scope=unique_key(task_id), name=REVOKED, read_scopes=())
 
     def on_cancel(self, job: Job) -> None:
         report_cancellation(self.app.tasks[job.kind], job)

@@ -70,15 +70,16 @@ def find_job(storage: Storage, task_id: str) -> Job | None:
 
 
 def with_storage(operation: Callable[[Storage], T]) -> T:
-    """Call a storage operation. In a task, it does not join the task's own database transaction."""
+    """Call a storage operation. In a task, it uses a connection of the worker process."""
     run = current_task_run.get()
     if run is None:
         return call_with_usable_connection(lambda: operation(storage_for_client().storage))
     attempt = get_attempt(run.context)
     engine_run, services = attempt.run, attempt.services
+    storage = services.forward_calls(engine_run, services.storage)
     with engine_run.uninterrupted():
         return retry_during_outage(
-            engine_run, lambda: operation(services.storage), timeout_s=services.options.ack_retry_s
+            engine_run, lambda: operation(storage), timeout_s=services.options.ack_retry_s
         )
 
 

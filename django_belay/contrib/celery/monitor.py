@@ -16,8 +16,6 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.run import Run
 from django_belay.exceptions import Interrupt
 
-#: The time between checks for ``revoke(terminate=True)``.
-REVOKE_POLL_S = 1.0
 RESEND_S = 0.05
 
 
@@ -33,9 +31,12 @@ class Monitor:
         self._ignoring = {int(number): signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
         self._check: Callable[[], None] | None = None
         self._lock = threading.Lock()
-        Loop("celery", self._check_revocation, interval_s=REVOKE_POLL_S).start()
+        self._may_be_revoked = threading.Event()
+        Loop("celery", self._check_revocation).start()
 
     def _check_revocation(self) -> None:
+        self._may_be_revoked.wait()
+        self._may_be_revoked.clear()
         with self._lock:
             if check := self._check:
                 check()
@@ -71,6 +72,7 @@ class Monitor:
 
         signal.signal(signal.SIGUSR1, raise_pending)
         self._check = partial(copy_context().run, check)
+        run.on_stop_signal = self._may_be_revoked.set
         timer = threading.Timer(soft_limit_s, interrupt, [SoftTimeLimitExceeded()]) if soft_limit_s else None
         try:
             if timer:

@@ -47,16 +47,14 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> None:
-        # Without a configured backend, Celery discards results, so storing them must not cause errors.
-        is_optional = not self.app.conf.result_backend and not getattr(request, "chord", None)
         is_eager = getattr(request, "is_eager", False) and not self.app.conf.task_store_eager_result
-        if task_id is None or (is_optional and is_eager):
+        if task_id is None or (is_eager and self._is_optional(request)):
             return
         meta = {**_compat.build_result_meta(self, result, state, traceback, request), "task_id": str(task_id)}
         try:
             data = self.encode(meta)
         except EncodeError:
-            if not is_optional:
+            if not self._is_optional(request):
                 raise
             data = self.encode({**meta, "result": saferepr(result, MAX_REPR_LENGTH)})
         run = current_task_run.get()
@@ -70,6 +68,10 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             # A chord may still need the result after the job has been pruned.
             if not run.result or getattr(request, "chord", None):
                 self._write(task_id, STATE, data)
+
+    def _is_optional(self, request: Any) -> bool:
+        """Without a configured backend, Celery discards results, so storing them must not cause errors."""
+        return not self.app.conf.result_backend and not getattr(request, "chord", None)
 
     def _to_job_result(self, data: str | bytes) -> JSON:
         """Return a result as JSON data, or ``None`` if a job's result cannot hold it."""

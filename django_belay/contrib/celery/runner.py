@@ -11,6 +11,7 @@ from celery import Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+from kombu.utils import json
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
@@ -25,7 +26,7 @@ from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.outcomes import set_expected, set_retry_time
-from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
+from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"
 # The types of stored errors.
@@ -41,8 +42,8 @@ def get_time_limits(task: Task, job: Job) -> tuple[float | None, float | None]:
     """Return the hard and soft time limits of the call that created a job."""
     options = job.input.get("options") or {}
     hard, soft = options.get("time_limit"), options.get("soft_time_limit")
-    if (message := Message.from_json(job.input.get("message"))) is not None:
-        hard, soft = message.headers.get("timelimit") or (None, None)
+    if message := job.input.get("message"):
+        hard, soft = json.loads(message["headers"]).get("timelimit") or (None, None)
     conf = task.app.conf
     return (
         hard or task.time_limit or conf.task_time_limit,
@@ -58,12 +59,21 @@ class TaskRunner:
     because a job's input cannot change.
     """
 
-    def __init__(self, task: Task, context: JobContext, *, hostname: str, monitor: Monitor | None) -> None:
+    def __init__(
+        self,
+        task: Task,
+        context: JobContext,
+        *,
+        tracer: _compat.Tracer,
+        hostname: str,
+        monitor: Monitor | None,
+    ) -> None:
         self._task = task
         self._context = context
+        self._tracer = tracer
         self._hostname = hostname
         self._process_monitor = monitor
-        self._run = TaskRun(context=context, task_id=derive_task_id(context.job))
+        self._run = TaskRun(context=context, task_id="")
         self._is_terminated = False
 
     def run(self, message: Message | None, call: dict[str, Any]) -> JSON:
@@ -82,6 +92,7 @@ class TaskRunner:
     def _apply_async(self, *, args: Any, kwargs: Any, options: dict[str, Any]) -> Message | None:
         """Send the task as beat does. Return its message, unless that went to the broker or was not sent."""
         job = self._context.job
+        self._run.task_id = derive_task_id(job)
         if isinstance(expires := options.get("expires"), int | float):
             options["expires"] = (job.cron_slot or job.inserted_at) + timedelta(seconds=expires)
         try:
@@ -126,7 +137,7 @@ class TaskRunner:
             self._cancel(request, "revoked")
         try:
             with self._monitor(message, request):
-                state, error = _compat.trace_task(task, request)
+                state, error = self._tracer(request)
         except Reject as reject:
             state, error = states.REJECTED, reject
         except Terminated:
@@ -265,12 +276,16 @@ class TaskRunner:
         if context.kind == CHORD_UNLOCK:
             return find_revocation(task_id) is None
         payload = {"celery": "started", "attempt": context.attempt}
-        get_attempt(context).run.check()
-        return with_storage(
-            lambda storage: storage.append_event_unless_signal(
-                context.id, payload, scope=unique_key(task_id), name=REVOKED, now=self._now()
+        run = get_attempt(context).run
+        run.check()
+        result = with_storage(
+            lambda storage: storage.mark_start(
+                run.lease, payload, scope=unique_key(task_id), name=REVOKED, now=self._now()
             )
         )
+        if result == "lease_lost":
+            raise LeaseLost
+        return result == "marked"
 
     def _record(self, name: str, message: Message | None = None) -> None:
         if self._context.kind == CHORD_UNLOCK and message is None:

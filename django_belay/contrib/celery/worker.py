@@ -41,6 +41,7 @@ class Worker:
         self._app = app
         self._is_started = False
         self._limiters: dict[str, RateLimiter] = {}
+        self._tracers: dict[str, _compat.Tracer] = {}
         self._lock = threading.Lock()
         self._is_initialized = False
         self._max_rss_bytes: int | None = None
@@ -104,12 +105,20 @@ class Worker:
             log_capture.install()  # A receiver of worker_process_init may have just configured logging.
         for variable in set(self._variables) - set(copy_context()):  # A job starts without any.
             variable.set(self._variables[variable])
-        runner = TaskRunner(task, context, hostname=_hostname(), monitor=self._monitor)
+        runner = TaskRunner(
+            task, context, tracer=self._get_tracer(task), hostname=_hostname(), monitor=self._monitor
+        )
         try:
             return runner.run(Message.from_json(message), call)
         finally:
             self._finished_tasks += 1
             get_attempt(context).run.keeps_process = bool(self._monitor) and self._is_within_process_limits()
+
+    def _get_tracer(self, task: Task) -> _compat.Tracer:
+        """Like Celery's worker, build one tracer for each task. A test may replace a task's code at any time."""
+        if not self._is_started or task.name not in self._tracers:
+            self._tracers[task.name] = _compat.build_tracer(task, _hostname())
+        return self._tracers[task.name]
 
     def _initialize_process(self) -> None:
         """Send ``worker_process_init`` before the first task of each process."""

@@ -21,6 +21,7 @@ from django_belay.engine.worker.async_executor import AsyncExecutor
 from django_belay.engine.worker.isolated_executor import IsolatedExecutor
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.successors import Successors
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import Timeout
 from django_belay.storage.base import Ack
@@ -60,6 +61,7 @@ class Executor:
         self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
         self.isolation: IsolatedExecutor | None = None  # If None, isolated jobs run in threads.
+        self.successors = Successors(on_empty=slots.poke)
         self._async_runs: dict[LeaseKey, AsyncRun] = {}
         self.event_loop = AsyncExecutor(
             services, runner, on_finished=self._on_finished, on_error=self._on_error
@@ -212,10 +214,15 @@ class Executor:
         if run.is_abandoned:
             self._abandoned.discard(run)
             return
+        # The calling thread goes on to run the successor, so no other has to wake up.
+        has_successor = isinstance(run, IsolatedRun) and self.successors.start_next(run.job.queue, self.add)
         key = run.lease.key
         self._active.pop(key, None)
         self._async_runs.pop(key, None)
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
             self._leases.release([lease for lease in run.leases if lease.job_id not in acked])
-        self._slots.release(run.job.queue)
+        if has_successor:
+            self._slots.pass_on()
+        else:
+            self._slots.release(run.job.queue)

@@ -1,19 +1,21 @@
-"""Interrupt the jobs that were cancelled with ``interrupt=True``."""
+"""Interrupt the jobs that were cancelled with ``interrupt=True``, and pass on the stop signals of tasks."""
 
 from __future__ import annotations
 
 from time import monotonic
 
 from django_belay.contract.job import Lease
+from django_belay.contract.outcome import Awaiting
+from django_belay.engine.isolation import IsolatedRun, StopSignal
 from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import LeaseLost, StorageError
+from django_belay.exceptions import LeaseLost, StorageError, Unavailable
 from django_belay.records.cancel_requests import get_interruption
 
 POLL_S = 1.0
-#: Younger runs are not checked, so a worker that has only short jobs reads nothing.
+#: Younger runs are not checked for a cancellation, so a worker that has only short jobs reads nothing.
 MIN_AGE_S = 0.5
 
 
@@ -28,23 +30,37 @@ class Interruptions:
         active, before = self._executor.active(), monotonic() - MIN_AGE_S
         self._found.intersection_update(active)
         runs = [run for run in active if run.created_at < before and run not in self._found]
-        try:
-            requested = (
-                self._find_requests([lease for run in runs for lease in run.leases]) if runs else set()
-            )
-        except StorageError:  # The claim loop reports an outage, and an older journal owner has no requests.
+        tasks = {
+            run: run.definition.extension.get_stop_signal(run.job)
+            for run in active
+            if isinstance(run, IsolatedRun) and run.definition.extension
+        }
+        if not (runs or tasks):
             return
+        try:
+            requested, signalled = self._find_requests([lease for run in runs for lease in run.leases], tasks)
+        except Unavailable:  # The claim loop reports it.
+            return
+        except StorageError:  # An older journal owner lacks the call, so each task looks for its own signal.
+            requested, signalled = set(), list(tasks)
+        for task in signalled:
+            task.send(StopSignal())
         for run in runs:
             if requested.issuperset(run.leases):  # A chunk continues while any of its jobs is wanted.
                 run.read_cancel_reason(self._services.storage)
                 self._found.add(run)
                 self._watchdog.add(run, 0, Interrupted)
 
-    def _find_requests(self, leases: list[Lease]) -> set[Lease]:
+    def _find_requests(
+        self, leases: list[Lease], tasks: dict[IsolatedRun, Awaiting]
+    ) -> tuple[set[Lease], list[IsolatedRun]]:
+        """Return the leases to interrupt, and the tasks whose stop signal exists."""
         signals = [get_interruption(lease.job_id, lease.attempt) for lease in leases]
-        statuses, signalled = self._services.storage.check_waits([one.job_id for one in leases], signals)
+        signals += tasks.values()
+        statuses, found = self._services.storage.check_waits([one.job_id for one in leases], signals)
         for lease in leases:
             # The journal's strict profile has no cancel flag, and cancels a running job at once.
             if (status := statuses.get(lease.job_id)) and status.state == "cancelled":
                 self._executor.interrupt(lease.key, LeaseLost)
-        return {leases[index] for index in signalled}
+        requested = {lease for index, lease in enumerate(leases) if index in found}
+        return requested, [task for index, task in enumerate(tasks, len(leases)) if index in found]

@@ -4,7 +4,7 @@ A thread of the worker process waits for each job process and occupies a normal 
 own connection for steps and events, but sends its ack to the worker process to be written.
 
 A process runs one job and exits, unless it runs an extension's tasks. Those expect a long-lived process,
-so it stays until it has been idle for a while.
+so it stays until it has been idle for a while. The worker process also makes the extension's storage calls.
 """
 
 from __future__ import annotations
@@ -16,14 +16,13 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
-from django_belay.contract.job import Job
+from django_belay.contract.job import Job, Step
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
@@ -34,8 +33,10 @@ from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver_client import ForkServerClient
+from django_belay.engine.worker.forwarded_calls import Call
+from django_belay.engine.worker.pipe import Pipe
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import ProcessDied, Snooze, Timeout
+from django_belay.exceptions import ProcessDied, Snooze, StorageError, Timeout
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack
 
@@ -50,18 +51,16 @@ EXIT_S = 10.0
 # A process that has had no task for this long exits, unless it is the only idle one.
 MAX_IDLE_S = 60.0
 POLL_INTERVAL_S = 0.25
-# A task that takes less time than this is short, and its successor may be claimed while it runs.
-SHORT_S = 0.02
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
+class Assignment(NamedTuple):
     """The job and options that are sent to an isolated job's process."""
 
     job: Job
     claimed_at: datetime
     memory_bytes: int | None
-    queues: QueueState
+    queues: QueueState | None  # None if the process has them already.
+    steps: Sequence[Step] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +108,8 @@ class IsolatedExecutor:
         self._lock = threading.Lock()
         self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
         self._idle: list[_JobProcess] = []
-        #: The kinds of tasks whose last run was short.
-        self.short_kinds: set[str] = set()
+        #: How long the last run of each kind took, if its process could be reused.
+        self.durations_s: dict[str, float] = {}
 
     def wait_until_ready(self, stop: threading.Event) -> None:
         """Start the fork server if any kind is isolated, and wait until it has loaded the project or exited."""
@@ -187,22 +186,14 @@ class IsolatedExecutor:
         elif run.definition.extension:
             self._idle.insert(0, process)
         else:
-            process.connection.close()  # It exits as soon as it has started.
+            process.close()  # It exits as soon as it has started.
         return None
 
     def _run_in_process(self, run: IsolatedRun, process: _JobProcess) -> list[Ack]:
-        connection, is_reusable = process.connection, False
+        is_reusable = False
         self._runner.open_log(run)
         try:
-            connection.send(
-                Assignment(
-                    job=run.job,
-                    claimed_at=run.claimed_at,
-                    memory_bytes=run.definition.options.memory_bytes,
-                    queues=self._services.queues.state,
-                )
-            )
-            run.attach(connection, process.kill)
+            process.assign(run, self._prefetch_steps(run))
             if (timeout_s := run.definition.options.timeout) is not None:
                 self._watchdog.add(run, timeout_s)
             started = time.perf_counter()
@@ -210,10 +201,10 @@ class IsolatedExecutor:
             acks, wants_reply, is_reusable = process.receive(run)
             run.end()
             duration_s = time.perf_counter() - started
-            if is_reusable and duration_s < SHORT_S:
-                self.short_kinds.add(run.job.kind)
+            if is_reusable:
+                self.durations_s[run.job.kind] = duration_s
             else:
-                self.short_kinds.discard(run.job.kind)
+                self.durations_s.pop(run.job.kind, None)
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, duration_s)
             if run.log:
@@ -221,7 +212,7 @@ class IsolatedExecutor:
             if wants_reply:
                 stored, is_reusable = self._runner.finisher.submit(acks, True), False
                 with contextlib.suppress(EOFError, OSError):
-                    connection.send(stored)
+                    process.pipe.send(stored)
                     is_reusable = process.receive(run)  # It replies after sending the job_finished signal.
         finally:
             run.detach()
@@ -236,11 +227,19 @@ class IsolatedExecutor:
             self._runner.finisher.submit(acks, False)
         return acks
 
+    def _prefetch_steps(self, run: IsolatedRun) -> Sequence[Step] | None:
+        """Read a retried task's step history, so that its process need not connect to find it empty."""
+        if run.definition.extension and not run.is_first:
+            with contextlib.suppress(StorageError):
+                storage = self._services.storage.pinned_to([run.job])
+                return storage.get_short_histories([run.job.id]).get(run.job.id)
+        return None
+
     def _take_idle(self, run: IsolatedRun) -> _JobProcess | None:
         with contextlib.suppress(IndexError):
             while run.definition.extension:
                 process = self._idle.pop()  # The most recent one, whose connections are still open.
-                if not (process.is_ready and process.connection.poll()):
+                if not (process.is_ready and process.has_exited()):
                     return process
                 process.wait_for_exit()
         return None
@@ -280,17 +279,27 @@ def is_crash_suspect(job: Job) -> bool:
 
 
 class _JobProcess:
-    """A worker process's connection to a newly forked process."""
+    """A worker process's connection to a newly forked process.
+
+    The thread that runs the jobs reads ``pipe`` itself, which saves a thread switch for each message. Interrupts
+    therefore have a second pipe.
+    """
 
     def __init__(self, server: ForkServerClient, services: Services, kind: str) -> None:
         self.is_ready = False
+        self._assignments = 0
+        self._queues: QueueState | None = None
         self.created_at = self.used_at = time.monotonic()
         self._server = server
         self._services = services
         worker_socket, job_socket = socket.socketpair()
         services.hooks.before_process(worker_socket)
-        self.connection = Connection(worker_socket.detach())
-        self.connection.send(kind)
+        control, job_control = socket.socketpair()
+        with job_control:
+            socket.send_fds(worker_socket, [b"."], [job_control.fileno()])
+        self.pipe = Pipe(worker_socket, wait_s=POLL_INTERVAL_S)
+        self._control = Pipe(control)
+        self.pipe.send(kind)
         with job_socket:  # An open copy would prevent EOF when the process exits.
             self._token = server.fork(job_socket)
 
@@ -298,13 +307,30 @@ class _JobProcess:
         """Wait for the process to start, unless the run is interrupted. Raise ``EOFError`` if it exits."""
         deadline = time.monotonic() + timeout_s
         while not self.is_ready and run.pending is None and time.monotonic() < deadline:
-            self.is_ready = self._poll() and self.connection.recv()
+            self.is_ready = self._poll() and self.pipe.receive()
         return self.is_ready
 
-    def receive(self, run: Run) -> Any:
-        """Return the next message that is not a progress report. Raise ``EOFError`` if the process exits."""
-        while isinstance(message := self._read(), Counted | Paused | Held | CancelStage | Message):
-            if isinstance(message, Paused):
+    def assign(self, run: IsolatedRun, steps: Sequence[Step] | None) -> None:
+        queues = self._services.queues.state
+        self.pipe.send(
+            Assignment(
+                job=run.job,
+                claimed_at=run.claimed_at,
+                memory_bytes=run.definition.options.memory_bytes,
+                queues=None if queues is self._queues else queues,
+                steps=steps,
+            )
+        )
+        self._queues = queues
+        self._assignments += 1
+        run.attach(lambda message: self._control.send((self._assignments, message)), self.kill)
+
+    def receive(self, run: IsolatedRun) -> Any:
+        """Return the next message that is not a call or a progress report. Raise ``EOFError`` if the process exits."""
+        while isinstance(message := self._read(), Call | Counted | Paused | Held | CancelStage | Message):
+            if isinstance(message, Call):
+                self.pipe.send(message.answer(self._services.storage.pinned_to([run.job])))
+            elif isinstance(message, Paused):
                 run.set_paused(message.is_paused)
             elif isinstance(message, Held):
                 self._services.held_slots.set_held(run, message.hold)
@@ -317,30 +343,37 @@ class _JobProcess:
                 self._services.rollups.add(message.queue, message.kind, message.names, message.amount)
         return message
 
+    def has_exited(self) -> bool:
+        return self._server.is_gone or self._server.has_exited(self._token)
+
     def _read(self) -> Any:
         while not self._poll():
             pass
-        return self.connection.recv()
+        return self.pipe.receive()
 
     def _poll(self) -> bool:
-        if self.connection.poll(POLL_INTERVAL_S):
+        if self.pipe.wait():
             return True
         # Processes that the job forked hold the socket too, so it may stay open after the exit.
-        if self._server.has_exited(self._token) and not self.connection.poll():
+        if self._server.has_exited(self._token) and not self.pipe.wait():
             raise EOFError
         return False
 
     def kill(self) -> None:
         self._server.kill(self._token)
 
+    def close(self) -> None:
+        self.pipe.close()
+        self._control.close()
+
     def dismiss(self) -> None:
         """Tell the process that it gets no more jobs."""
         with contextlib.suppress(OSError):
-            self.connection.send(None)
+            self.pipe.send(None)
 
     def wait_for_exit(self) -> int | None:
         """Return the wait status, or ``None`` if the process had to be killed."""
-        with self.connection:
+        with contextlib.closing(self):
             status = self._server.wait_for_exit(self._token, EXIT_S)
             if status is None:  # A thread or an exit handler keeps the process alive.
                 self.kill()

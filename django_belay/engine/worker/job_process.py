@@ -7,31 +7,26 @@ import os
 import re
 import signal
 import socket
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from multiprocessing.connection import Connection
 from pathlib import Path
-from queue import Empty, SimpleQueue
-from typing import Any, cast
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
 from django_belay.engine.held_slots import HeldSlots, Hold
-from django_belay.engine.isolation import ParkRequest
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
-from django_belay.engine.run import CancelStage, Interrupted, Interruption, Run
+from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker import forks
+from django_belay.engine.worker.forwarded_calls import WorkerLink
 from django_belay.engine.worker.isolated_executor import Assignment, Counted, Held, Paused
-from django_belay.exceptions import Shutdown, Timeout
+from django_belay.engine.worker.job_control import JobControl
+from django_belay.engine.worker.pipe import Pipe
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack, Storage
 
-INTERRUPTIONS: dict[str, Interruption] = {one.__name__: one for one in (Timeout, Shutdown, Interrupted)}
-GATE_S = 1.0
 #: A process that waits this long for its next job closes its storage connections.
 IDLE_S = 5.0
 
@@ -39,16 +34,11 @@ IDLE_S = 5.0
 class _ForwardingRecorder(Recorder):
     """Sends costs at once, because this process may be killed. The worker process counts the run itself."""
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        self.lock = threading.RLock()
+    def __init__(self, link: WorkerLink) -> None:
+        self._link = link
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
-        self.send(Counted(queue, kind, names, amount))
-
-    def send(self, message: Counted | Paused | Held | CancelStage | Message) -> None:
-        with self.lock, contextlib.suppress(OSError):
-            self._connection.send(message)
+        self._link.report(Counted(queue, kind, names, amount))
 
 
 class _ForwardingSlots(HeldSlots):
@@ -67,49 +57,55 @@ class _ForwardingLog:
 
     is_empty = True
 
-    def __init__(self, recorder: _ForwardingRecorder) -> None:
-        self._recorder = recorder
+    def __init__(self, link: WorkerLink) -> None:
+        self._link = link
         self._is_closed = False
 
     def add(self, message: Message) -> None:
-        with self._recorder.lock:
+        with self._link.send_lock:
             if not self._is_closed:
-                self._recorder.send(message)
+                self._link.report(message)
 
     def close(self) -> None:
-        with self._recorder.lock:  # No message from another thread may follow the ack.
+        with self._link.send_lock:  # No message from another thread may follow the ack.
             self._is_closed = True
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
     """Run jobs until one does not keep its process. Return the exit code, which is 1 after an interrupt."""
     reset_signals_in_forks()
-    connection = Connection(job_socket.detach())
-    recorder = _ForwardingRecorder(connection)
-    services = replace(services, rollups=recorder, held_slots=_ForwardingSlots(recorder.send))
+    link = WorkerLink(Pipe(job_socket, wait_s=IDLE_S))
+    services = replace(
+        services,
+        rollups=_ForwardingRecorder(link),
+        held_slots=_ForwardingSlots(link.report),
+        forward_calls=link.forward,
+    )
     is_interrupted = False
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
-        if extension := services.registry.get(connection.recv()).extension:
+        _, [control_fd], _, _ = socket.recv_fds(job_socket, 1, 1)
+        control_pipe = Pipe(socket.socket(fileno=control_fd))
+        if extension := services.registry.get(link.receive()).extension:
             extension.start_process()
         else:
             forks.keep_inherited_handlers()
         forks.resume_logging()
-        connection.send(True)
-        inbox = _Inbox(connection, services)
-        message = inbox.messages.get()
-        while message is not None:
-            run, assignment = message
-            _run_job(connection, run, assignment, services, inbox.messages.get)
+        control = JobControl(control_pipe, services)
+        link.report(True)
+        assignment = link.receive()
+        while assignment is not None:
+            run = _build_run(assignment, services, link)
+            control.begin(run)
+            _run_job(run, assignment, services, link)
             is_interrupted = run.is_interrupted
             if not _is_reusable(run):
                 break
-            del run, assignment, message
-            try:
-                message = inbox.messages.get(timeout=IDLE_S)
-            except Empty:  # Only running jobs count toward the connection budget.
+            if not link.pipe.wait():  # Only running jobs count toward the connection budget.
                 services.storage.close()
-                message = inbox.messages.get()
+                assignment = link.receive()
                 services = replace(services, storage=open_storage())
+            else:
+                assignment = link.receive()
     services.storage.close()
     return int(is_interrupted)
 
@@ -118,14 +114,21 @@ def _is_reusable(run: Run) -> bool:
     return run.keeps_process and not run.is_interrupted
 
 
-def _run_job(
-    connection: Connection, run: Run, assignment: Assignment, services: Services, get_reply: Callable[[], Any]
-) -> None:
-    services.queues.state = assignment.queues
-    recorder = cast(_ForwardingRecorder, services.rollups)
-    run.on_paused = lambda is_paused: recorder.send(Paused(is_paused))
-    run.on_cancel_stage = recorder.send
+def _build_run(assignment: Assignment, services: Services, link: WorkerLink) -> Run:
+    job = assignment.job
+    run = Run(job, get_definition(services.registry.get(job.kind), job), claimed_at=assignment.claimed_at)
+    run.prefetched_steps = assignment.steps
+    if run.definition.options.chunk is not None:
+        run = ChunkRun([run])
+    run.on_paused = lambda is_paused: link.report(Paused(is_paused))
+    run.on_cancel_stage = link.report
     run.on_stuck = lambda _: os.killpg(0, signal.SIGKILL)
+    return run
+
+
+def _run_job(run: Run, assignment: Assignment, services: Services, link: WorkerLink) -> None:
+    if assignment.queues is not None:
+        services.queues.state = assignment.queues
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
     has_waited = False
@@ -133,12 +136,15 @@ def _run_job(
     def submit(acks: Sequence[Ack], wait: bool) -> Sequence[StoredOutcome | None]:
         nonlocal has_waited
         has_waited = wait
-        connection.send((acks, wait, _is_reusable(run)))
-        return (get_reply() or ()) if wait else ()
+        link.finish((acks, wait, _is_reusable(run)))
+        if wait:
+            with contextlib.suppress(EOFError, ConnectionError):  # The job's signals are still sent.
+                return link.receive() or ()
+        return ()
 
-    Runner(services, submit, lambda _: _ForwardingLog(recorder)).execute(run)
+    Runner(services, submit, lambda _: _ForwardingLog(link)).execute(run)
     if has_waited:
-        connection.send(_is_reusable(run))
+        link.report(_is_reusable(run))
 
 
 def limit_memory(memory_bytes: int) -> None:
@@ -163,50 +169,3 @@ def data_bytes() -> int:
         )
         return int(match[1]) * 1024 if match else 0
     return 0
-
-
-class _Inbox:
-    """Reads the worker process's messages in a thread, and delivers interrupts to the latest job.
-
-    Attributes:
-        messages: Each run with its assignment, the replies to acks, and ``None`` when no more will follow.
-    """
-
-    def __init__(self, connection: Connection, services: Services) -> None:
-        self.messages: SimpleQueue[Any] = SimpleQueue()
-        self._services = services
-        self._run: Run | None = None
-        threading.Thread(target=self._read, args=(connection,), daemon=True).start()
-
-    def _read(self, connection: Connection) -> None:
-        try:
-            while (message := connection.recv()) is not None:
-                self._handle(message)
-        except (EOFError, OSError):  # The worker process is no longer waiting for this process.
-            if self._run is not None and not self._run.has_ended:
-                os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
-        finally:
-            self.messages.put(None)
-
-    def _handle(self, message: Any) -> None:
-        if isinstance(message, Assignment):
-            job = message.job
-            definition = get_definition(self._services.registry.get(job.kind), job)
-            run = Run(job, definition, claimed_at=message.claimed_at)
-            self._run = run if run.definition.options.chunk is None else ChunkRun([run])
-            self.messages.put((self._run, message))
-        elif isinstance(message, ParkRequest) and self._run is not None:
-            self._services.held_slots.park(self._run)
-        elif isinstance(message, str) and self._run is not None:
-            name, _, text = message.partition(":")
-            reason = INTERRUPTIONS[name]
-            if reason is Interrupted:
-                if self._run.cancel_stage:  # The worker process had not heard of that yet.
-                    return
-                self._run.cancel_reason = text
-            if reason is Shutdown:
-                # Stop writing, because a released job can start on another worker immediately.
-                self._services.gate.close(GATE_S)
-            self._run.interrupt(reason)
-        else:
-            self.messages.put(message)

@@ -191,6 +191,7 @@ class WorkerProcess:
         """Stop claiming and shut down, giving running jobs ``grace_s`` to finish (unlimited if ``None``)."""
         if grace_s is not None:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
+        self.executor.successors.close()
         self._stop.set()  # First, so that _check_loops() does not report the loops.
         for loop in (*self._claim_loops, self._wait_loop):
             loop.stop()
@@ -393,6 +394,7 @@ class WorkerProcess:
                 return False
             self.executor.start_queued()
             if not self._is_claiming():
+                self.producer.release_overdue(timeout_s=0)
                 self.producer.start_due(all_=True)
                 self._report_occupied_slots()
             time.sleep(0.02)

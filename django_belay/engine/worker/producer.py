@@ -29,7 +29,7 @@ import math
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -46,7 +46,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
+from django_belay.engine.worker.isolated_executor import START_S
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.refills import THREADS, Refills
 from django_belay.engine.worker.slots import (
@@ -56,6 +56,7 @@ from django_belay.engine.worker.slots import (
     rotate_queues,
     share_slots,
 )
+from django_belay.engine.worker.successors import count_ahead
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
@@ -104,6 +105,7 @@ class _Round:
         shares: The slots that each queue may fill.
         requested: The number of jobs that would fill a share. Only for chunks does it differ from the share.
         skipped: The queues that had capacity but got no slot. They are only checked for due jobs.
+        ahead: The claimed runs of the queues whose shares exceed their free slots. See ``successors``.
         claimed: The number of jobs that were claimed. A queue that returned none has no entry.
         claimable: The checked queues that have due jobs, and the limited queues that were assumed to.
     """
@@ -115,6 +117,7 @@ class _Round:
     shares: dict[str, int]
     requested: dict[str, int]
     skipped: list[str]
+    ahead: dict[str, list[Run]]
     claimed: Counter[str] = field(default_factory=Counter)
     claimable: set[str] = field(default_factory=set)
 
@@ -209,10 +212,10 @@ class Producer:
             if definition.options.chunk is not None
         }
 
-        # Claiming ahead. See _suits_claiming_ahead().
-        self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
+        # Claiming ahead.
+        self._successors = executor.successors
+        self._ahead: dict[str, int] = {}  # How many to claim for each queue once its successors have started.
         self._ahead_paused_until = 0.0
-        self._awaiting_slots: list[Run] = []  # This round's runs from those queues.
 
         # Outages.
         self._outage_backoff = ExponentialBackoff(0.1, 5.0)
@@ -223,16 +226,17 @@ class Producer:
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
         with self._lock:
+            self.release_overdue()
             self._apply_releases()
+            self._start_successors()
             self.start_due()
             free = self._count_free_slots()
-            has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._ahead)
+            has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._list_due_ahead())
             if self._is_blocked() or not has_use_for_jobs:
                 self._free_held_slots()
                 self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
                 return
             started_at = time.monotonic()
-            was_ahead = bool(self._ahead)
             try:
                 if self.is_down:
                     self._leave_time_to_renew()
@@ -243,9 +247,8 @@ class Producer:
                 return
             self._end_outage()
             self._free_held_slots()
-            if self._ahead or was_ahead:
-                return  # The round has waited for slots, which may have consumed a notification.
-            self._wait_after(round_, round_s=time.monotonic() - started_at)
+            if not self._list_due_ahead():
+                self._wait_after(round_, round_s=time.monotonic() - started_at)
 
     def refill_once(self) -> None:
         """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
@@ -312,7 +315,6 @@ class Producer:
         self._limits_await_acks = False
         round_ = self._plan_round(free)
         if not round_.requested:
-            self._ahead = {}
             self._park_waiting_run_if_full()
             return round_
 
@@ -324,18 +326,17 @@ class Producer:
             self.refills.turn_off()
             raise
         finally:
-            self._start_as_slots_become_free()
+            for queue, runs in round_.ahead.items():
+                self._start_or_keep(queue, runs)
         self._record_demand(round_)
         self._park_waiting_run_if_full()
 
         # A refill reserves one slot per requested job, which would be wrong for a chunk.
         serves_chunks = not round_.queues.keys().isdisjoint(self._chunk_sizes)
         can_overlap = round_.found_plain_backlog() and not serves_chunks
-        self._ahead = {}
-        if self._suits_claiming_ahead(round_, jobs):
+        self._plan_ahead(round_, jobs)
+        if self._ahead or self._successors.list_queues():
             can_overlap = False
-            if time.monotonic() >= self._ahead_paused_until:
-                self._ahead = dict(round_.claimed)
         self.refills.record_round(time.monotonic() - started_at, is_backlog=can_overlap)
         return round_
 
@@ -410,12 +411,14 @@ class Producer:
         quiet = {queue for queue in active if self._empty_rounds[queue] >= QUIET_AFTER}
         candidates = rotate_queues(capacities, self._rounds, quiet=quiet)
         shares = share_slots(free, candidates, quiet=quiet)
-        self._add_shares_ahead(shares, active)
+        ahead = self._take_shares_ahead(active)
+        for queue, share in ahead.items():
+            shares[queue] = shares.get(queue, 0) + share
         for queue in active:
             if queue not in shares and self.chunks.capacity(queue):
                 shares[queue] = 0  # An open chunk already has a slot, and accepts more jobs.
 
-        has_slots = free > 0 or bool(self._ahead)
+        has_slots = free > 0 or bool(ahead)
         now = self._services.clock.now()
         identity = ClaimRound(
             leased_by=f"{self._incarnation}:{self._rounds}",
@@ -429,17 +432,20 @@ class Producer:
             shares=shares,
             requested={queue: self._count_jobs_to_fill(queue, slots) for queue, slots in shares.items()},
             skipped=[queue for queue, _ in candidates if has_slots and queue not in shares],
+            ahead={queue: [] for queue in ahead},
         )
 
     def _list_active_queues(self) -> list[str]:
-        """Return the served queues that are neither paused nor throttled."""
+        """Return the served queues that are neither paused nor throttled, and have no successors waiting."""
         now = time.monotonic()
         self._throttled_until = {queue: at for queue, at in self._throttled_until.items() if at > now}
+        with_successors = self._successors.list_queues()
         paused_by_operator = self._services.queues.paused
         return [
             queue
             for queue in self._queues
             if queue not in paused_by_operator
+            and queue not in with_successors
             and queue not in self._throttled_until
             and self._paused_until.get(queue, 0.0) <= now
         ]
@@ -504,7 +510,7 @@ class Producer:
     ) -> Claimed:
         """Claim from the ``unlimited`` queues and the ``limited`` one in one storage call, and start the jobs."""
         try:
-            claimed, has_overlapped = self._call_storage(round_, unlimited, limited, to_check)
+            claimed = self._call_storage(round_, unlimited, limited, to_check)
         except Contended as error:
             if limited is None:
                 raise
@@ -518,20 +524,20 @@ class Producer:
             self._record_limited_claim(limited, has_jobs=limited in counts)
         # If another claim is about to follow, it can write the acks of the jobs that finish meanwhile.
         has_more_jobs = limited in counts or any(round_.is_filled(queue) for queue in unlimited)
-        self._acks.set_deferring(has_more_jobs)
-        self._start_claimed(claimed.jobs, round_.now, ahead=() if has_overlapped else self._ahead)
+        self._acks.set_deferring(has_more_jobs or bool(self._ahead))
+        self._start_claimed(claimed.jobs, round_.now, ahead=round_.ahead)
         return claimed
 
     def _call_storage(
         self, round_: _Round, unlimited: Sequence[str], limited: str | None, to_check: Sequence[str]
-    ) -> tuple[Claimed, bool]:
-        """Send a claim, together with the deferred acks if that helps. Also return whether it could overlap."""
+    ) -> Claimed:
+        """Send a claim, together with the deferred acks if that helps."""
         demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
         limited_demand = None if limited is None else self._build_limited_demand(round_, limited)
 
-        # Acks make a claim slower. They are worth it if they make room under a limit, or if the storage
-        # could not write them at the same time anyway.
-        sends_acks = limited is not None or not self._has_parallel_writes
+        # Acks make a claim slower. They are worth it if they make room under a limit, if no slot is waiting
+        # for the claim, or if the storage could not write them at the same time anyway.
+        sends_acks = limited is not None or bool(round_.ahead) or not self._has_parallel_writes
         acks = self._acks.take_deferred() if sends_acks else []
         if limited is not None and self._acks.pending > len(acks):
             self._limits_await_acks = True
@@ -553,7 +559,7 @@ class Producer:
             self._acks.complete(acks, ack_results)  # The ack writer sends those that have no result.
         if limited is not None and not all(ack_results):
             self._limits_await_acks = True
-        return claimed, may_overlap
+        return claimed
 
     @contextmanager
     def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
@@ -606,56 +612,63 @@ class Producer:
 
     # Claiming ahead
 
-    def _suits_claiming_ahead(self, round_: _Round, jobs: Sequence[Job]) -> bool:
-        """Return whether these jobs are short and form a backlog, so that more may be claimed before they have slots.
+    def _plan_ahead(self, round_: _Round, jobs: Sequence[Job]) -> None:
+        """Decide how many tasks to claim before they have slots. That needs a backlog of short tasks alone."""
+        if not round_.claimed and not round_.skipped_due_jobs():
+            return
+        durations_s = self._executor.isolation.durations_s if self._executor.isolation else {}
+        if not durations_s or not round_.found_plain_backlog() or time.monotonic() < self._ahead_paused_until:
+            self._ahead = {}
+            return
+        longest_s = max(durations_s.get(job.kind, math.inf) for job in jobs)
+        for queue in round_.claimed:
+            if count := count_ahead(self._slots.running.get(queue, 0), longest_s):
+                self._ahead[queue] = count
 
-        A claim takes about as long as a short isolated task, so such tasks are claimed while their predecessors
-        run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
-        """
-        isolation = self._executor.isolation
-        are_short = isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
-        return are_short and round_.found_plain_backlog()
+    def _list_due_ahead(self) -> list[str]:
+        """Return the queues that claim ahead and have run out of successors."""
+        return [queue for queue in self._ahead if queue not in self._successors.list_queues()]
 
-    def _add_shares_ahead(self, shares: dict[str, int], active: Sequence[str]) -> None:
-        """Add at most one successor for each running job to the shares of the queues that claim ahead."""
-        for queue in self._ahead.keys() & active:
-            running = self._slots.running.get(queue, 0)
-            if running and not self._queues[queue].limits.is_limited:
-                shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
+    def _take_shares_ahead(self, active: Sequence[str]) -> dict[str, int]:
+        shares = {queue: self._ahead.pop(queue) for queue in self._list_due_ahead()}
+        return {
+            queue: share
+            for queue, share in shares.items()
+            if queue in active and not self._queues[queue].limits.is_limited
+        }
 
-    def _start_as_slots_become_free(self) -> None:
-        """Start the runs that were claimed ahead, and release those that get no slot soon."""
-        runs, self._awaiting_slots = self._awaiting_slots, []
-        may_wait = all(run.definition.extension for run in runs)
-        deadline = time.monotonic() + (SHORT_S if may_wait else 0.0)
-        releases: list[Ack] = []
-        full_queues: set[str] = set()
-        for run in runs:
-            queue = run.job.queue
-            if self._wait_for_room(queue, deadline) and queue not in full_queues:
-                self._start(run)
-                self.start_due()
-            else:  # It keeps its place in the queue, so the runs behind it are released too.
-                full_queues.add(queue)
-                outcome = Snoozed(until=run.job.ready_at or run.claimed_at)
-                releases.append(Ack(lease=run.lease, outcome=outcome))
-        if releases:  # Until they are written, a claim would skip these jobs.
-            self._acks.put_and_wait(releases, RELEASE_TIMEOUT_S)
-            self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
-
-    def _wait_for_room(self, queue: str, deadline: float) -> bool:
+    def _start_or_keep(self, queue: str, runs: list[Run]) -> None:
+        """Start the runs that have room. Keep the others if they are all tasks, and otherwise release them."""
         self._apply_releases()
-        while not self.has_room(queue):
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
-                return False
-            self._slots.wait(remaining_s, completions=1)
-            self._apply_releases()
-        return True
+        while runs and self.has_room(queue):
+            self._start(runs.pop(0))
+        self.start_due()
+        if not all(run.definition.extension for run in runs):
+            self._release(runs, RELEASE_TIMEOUT_S)
+        elif runs:
+            self._successors.add(queue, runs)
+
+    def _start_successors(self) -> None:
+        """Fill the free slots that no job has passed on."""
+        for queue in self._successors.list_queues():
+            while self.has_room(queue) and self._successors.start_next(queue, self._start):
+                pass
+
+    def release_overdue(self, *, timeout_s: float = RELEASE_TIMEOUT_S) -> None:
+        """Release the tasks that were claimed ahead and got no slot in time."""
+        if runs := self._successors.pop_overdue():
+            self._release(runs, timeout_s)
+
+    def _release(self, runs: Sequence[Run], timeout_s: float) -> None:
+        """Return jobs to their places in the queue. Wait for that, because a claim would skip them meanwhile."""
+        acks = [Ack(run.lease, Snoozed(until=run.job.ready_at or run.claimed_at)) for run in runs]
+        self._acks.put_and_wait(acks, timeout_s)
+        self._ahead = {}
+        self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
     # Starting jobs
 
-    def _start_claimed(self, jobs: list[Job], now: datetime, *, ahead: Container[str]) -> None:
+    def _start_claimed(self, jobs: list[Job], now: datetime, *, ahead: Mapping[str, list[Run]]) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
         if not jobs:
             return
@@ -672,7 +685,7 @@ class Producer:
             if not isinstance(item, Run):
                 self._acks.put(item)
             elif item.job.queue in ahead:
-                self._awaiting_slots.append(item)
+                ahead[item.job.queue].append(item)
             elif _needs_history(item):
                 resumed.append(item)
             else:
@@ -798,6 +811,8 @@ class Producer:
 
     def _sleep(self, seconds: float, *, completions: int) -> bool:
         """Wait for a notification or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""
+        if (due_s := self._successors.seconds_until_due()) is not None:
+            seconds, completions = min(seconds, due_s), 1
         with self._unlocked():
             return self._slots.wait(seconds, completions=completions)
 

@@ -34,6 +34,7 @@ class Slots:
         self.inherited: Mapping[str, int] = {}
         self._next_inherited: Mapping[str, int] = self.inherited
         self._released: deque[str] = deque()
+        self._passed_on: deque[None] = deque()
         self._wake = threading.Event()
         self._wake_after = 0
         self._timers: list[float] = []  # A heap of monotonic times.
@@ -62,6 +63,10 @@ class Slots:
         elif callback := self.on_release:
             callback()
 
+    def pass_on(self) -> None:
+        """Report that a job has finished, and that a successor has its slot. Any thread may call this."""
+        self._passed_on.append(None)
+
     def inherit(self, counts: Mapping[str, int]) -> None:
         """Replace the inherited slots at the next ``apply_releases()``. Any thread may call this."""
         self._next_inherited = counts
@@ -78,6 +83,9 @@ class Slots:
             for queue in {*inherited, *self.inherited}:
                 self.take(queue, inherited.get(queue, 0) - self.inherited.get(queue, 0))
             self.inherited = inherited
+        while self._passed_on:
+            self._passed_on.pop()
+            self.finished += 1
         queues = set()
         while self._released:
             queue = self._released.popleft()

@@ -48,6 +48,7 @@ from django_belay.storage.base.steps import (
     SHORT_HISTORY_STEPS,
     SHORT_STEP_BYTES,
     NewStep,
+    StartResult,
     StepStorage,
     StepWritten,
 )
@@ -83,6 +84,7 @@ __all__ = [
     "Renewal",
     "SharedSweeps",
     "Stale",
+    "StartResult",
     "StepWritten",
     "Storage",
     "inherit_meta",

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
-from django_belay.contract.job import JSON, Event, RunStatus, Step
-from django_belay.storage.base.marks import local, read, write
+from django_belay.contract.job import JSON, Event, Lease, RunStatus, Step
+from django_belay.storage.base.marks import read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
 SHORT_STEP_BYTES: Final = 4096
+
+StartResult = Literal["marked", "signalled", "lease_lost"]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -88,11 +90,12 @@ class StepStorage(Protocol):
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""
 
-    @local
-    def append_event_unless_signal(
-        self, job_id: int, payload: JSON, *, scope: str, name: str, now: datetime
-    ) -> bool:
-        """Append an event unless a signal exists, in one round trip if possible. Return whether it did."""
+    def mark_start(self, lease: Lease, payload: JSON, *, scope: str, name: str, now: datetime) -> StartResult:
+        """Append the event that an attempt starts, unless it has lost its lease or a signal exists.
+
+        Raises:
+            Contended: Another transaction is changing the job. Nothing was written.
+        """
 
     @read()
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]: ...

@@ -38,7 +38,7 @@ class Coalescer(Generic[Q, R]):
     """A batcher for requests from multiple threads.
 
     A request waits until a batch finishes or becomes slow, or until the waiting requests are enough for one of
-    ``OVERLAP`` equal batches. One of their threads then becomes the leader and runs the batch. A single
+    ``overlap`` equal batches. One of their threads then becomes the leader and runs the batch. A single
     request therefore runs immediately.
 
     The threads of a batch wake each other in turn, and the last one wakes the next leader. They therefore do
@@ -57,10 +57,12 @@ class Coalescer(Generic[Q, R]):
         run_batch: Callable[[Sequence[Q]], Sequence[R | Exception]],
         *,
         key: Callable[[Q], Hashable],
+        overlap: int = OVERLAP,
     ) -> None:
         self._run_one = run_one
         self._run_batch = run_batch
         self._key = key
+        self._overlap = overlap
         self._lock = threading.Lock()
         self._batches: list[list[_Request[Q, R]]] = []
         self._waiting: list[_Request[Q, R]] = []
@@ -96,9 +98,9 @@ class Coalescer(Generic[Q, R]):
 
     def _completes_batch(self) -> bool:
         """Return whether one more request is enough to start a batch. Requires the lock."""
-        if len(self._batches) >= OVERLAP or (self._waiting and self._waiting[0].is_leader):
+        if len(self._batches) >= self._overlap or (self._waiting and self._waiting[0].is_leader):
             return False
-        return (len(self._waiting) + 1) * (OVERLAP - 1) >= sum(map(len, self._batches))
+        return (len(self._waiting) + 1) * (self._overlap - 1) >= sum(map(len, self._batches))
 
     def _wake_leader(self) -> None:
         """Let the first waiting thread start a batch, unless too many are running. Requires the lock."""

@@ -84,17 +84,6 @@ class StepMixin(PinMixin):
             f"Could not append an event to job {job_id} after {MAX_TRIES} conflicts with concurrent appends."
         )
 
-    def append_event_unless_signal(
-        self, job_id: int, payload: JSON, *, scope: str, name: str, now: datetime
-    ) -> bool:
-        params = {**self._pin(job_id).params, "payload": json_text(payload), "now": now}
-        [(has_signal, is_written)] = self.session.run(
-            "append_event_unless_signal", {**params, "scope": scope, "name": name}
-        )
-        if not (has_signal or is_written):
-            self.append_event(job_id, payload, now=now)  # It retries a conflict, or reports a missing job.
-        return not has_signal
-
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
         rows = self.session.run("list_events", {**self._pin(job_id).params, "after": after, "limit": limit})
         return [from_row(Event, row) for row in rows]

@@ -25,6 +25,7 @@ from django_belay.storage.postgres.retention import RetentionMixin
 from django_belay.storage.postgres.runtime import RuntimeMixin
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.signals import SignalMixin, create_signal_reader
+from django_belay.storage.postgres.starts import StartMixin, create_start_writer
 from django_belay.storage.postgres.steps import (
     StepMixin,
     create_history_reader,
@@ -47,6 +48,7 @@ class PostgresStore(
     RetentionMixin,
     RuntimeMixin,
     SignalMixin,
+    StartMixin,
     StepMixin,
 ):
     """Storage in the ``belay_*`` tables. :class:`~django_belay.storage.base.Storage` documents the methods.
@@ -56,7 +58,7 @@ class PostgresStore(
         poke: Throttles queue notifications. All stores in a process share one policy.
         listen_params: How to open the LISTEN connection, or ``None`` to rely on polling.
         listen_allow_pooler: Whether to use the LISTEN connection even if it goes through a pooler.
-        coalesce: Whether to batch step and signal requests from concurrent threads. The session must commit
+        coalesce: Whether to batch start, step and signal requests from concurrent threads. The session must commit
             each statement separately.
     """
 
@@ -77,6 +79,7 @@ class PostgresStore(
         self._status_reader = create_status_reader(session) if coalesce else None
         self._history_reader = create_history_reader(session) if coalesce else None
         self._step_writer = create_step_writer(session) if coalesce else None
+        self._start_writer = create_start_writer(session) if coalesce else None
         self._signal_reader = create_signal_reader(session) if coalesce else None
         self._prune_cursors = {}
 

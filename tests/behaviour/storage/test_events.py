@@ -28,17 +28,6 @@ def test_event_for_missing_job_is_rejected(store: Storage, clock: SimClock) -> N
     assert store.list_events(4711) == []
 
 
-def test_signal_prevents_a_conditional_event(store: Storage, clock: SimClock) -> None:
-    [job_id], now = add(store, clock), clock.now()
-    store.put_signal("task", "stop", {}, now=now)
-    assert store.append_event_unless_signal(job_id, 1, scope="task", name="other", now=now)
-    assert not store.append_event_unless_signal(job_id, 2, scope="task", name="stop", now=now)
-    assert store.append_event_unless_signal(job_id, 3, scope="other", name="stop", now=now)
-    assert [(event.seq, event.payload) for event in store.list_events(job_id)] == [(1, 1), (2, 3)]
-    with pytest.raises(JobNotFound):
-        store.append_event_unless_signal(4711, {}, scope="task", name="other", now=now)
-
-
 def test_concurrent_appends_get_distinct_sequence_numbers(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:

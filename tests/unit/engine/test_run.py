@@ -230,7 +230,7 @@ def test_watchdog_kills_isolated_job_with_zero_grace_period() -> None:
     killed = threading.Event()
     ours, theirs = Pipe()
     with ours, theirs:
-        run.attach(ours, killed.set)
+        run.attach(ours.send, killed.set)
         watchdog = Watchdog(grace_s=0.0)
         watchdog.add(run, 0.0)
         assert spin_until(lambda: watchdog.run_once() is None and killed.is_set(), 5)

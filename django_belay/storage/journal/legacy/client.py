@@ -17,7 +17,16 @@ from django_belay.records.messages import Inbox
 from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import Refusal, StepLimit
-from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
+from django_belay.storage.base import (
+    Ack,
+    AckResult,
+    Claimed,
+    ClaimRound,
+    Controlled,
+    Demand,
+    LimitedDemand,
+    StartResult,
+)
 from django_belay.storage.base.writes import Entry
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -129,6 +138,16 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().find_held_keys(keys)
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
+
+    def mark_start(self, lease: Lease, payload: JSON, *, scope: str, name: str, now: datetime) -> StartResult:
+        with suppress(UnknownOperation):
+            return super().mark_start(lease, payload, scope=scope, name=name, now=now)
+        if not self.get_run_status(lease.job_id).is_held_by(lease):
+            return "lease_lost"
+        if self.find_signal([scope], name) is not None:
+            return "signalled"
+        self.append_event(lease.job_id, payload, now=now)
+        return "marked"
 
     def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
         try:

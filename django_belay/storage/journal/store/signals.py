@@ -15,7 +15,7 @@ from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
 from django_belay.records.reserved import LOG_SIGNAL, STATE_SIGNAL, Lifetime, Place, select
-from django_belay.storage.base import NewStep
+from django_belay.storage.base import NewStep, StartResult
 from django_belay.storage.base.marks import write
 from django_belay.storage.journal.state.tables import find_signal_job
 
@@ -79,6 +79,17 @@ class SignalOperations(StepOperations):
         if is_held := is_running(txn, lease):
             transitions.write_signal(txn, job_scope(lease.job_id), STATE_SIGNAL, payload)
         return is_held
+
+    @atomic("append_event")
+    def mark_start(
+        self, txn: Transaction, lease: Lease, payload: JSON, *, scope: str, name: str, now: datetime
+    ) -> StartResult:
+        if not is_running(txn, lease):
+            return "lease_lost"
+        if self.find_signal([scope], name) is not None:
+            return "signalled"
+        self.append_event(lease.job_id, payload, now=now)
+        return "marked"
 
     @locked
     def get_logs(self, txn: Transaction, job_ids: Sequence[int]) -> list[JSON]:

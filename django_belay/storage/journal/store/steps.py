@@ -95,14 +95,6 @@ class StepOperations(Operations):
         txn.put("events", f"{job_id}/{seq}", row)
         return seq
 
-    def append_event_unless_signal(
-        self, job_id: int, payload: JSON, *, scope: str, name: str, now: datetime
-    ) -> bool:
-        if self.find_signal([scope], name) is not None:  # type: ignore[attr-defined]
-            return False
-        self.append_event(job_id, payload, now=now)
-        return True
-
     @locked
     def list_events(self, txn: Transaction, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
         last = txn.memory.get_last_event(job_id)

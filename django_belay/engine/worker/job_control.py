@@ -1,0 +1,71 @@
+"""Deliver the worker process's interrupts and requests to the run in an isolated job's process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+
+from django_belay.engine.isolation import ParkRequest, StopSignal
+from django_belay.engine.run import Interrupted, Interruption, Run
+from django_belay.engine.services import Services
+from django_belay.engine.worker.pipe import Pipe
+from django_belay.exceptions import Shutdown, Timeout
+
+INTERRUPTIONS: dict[str, Interruption] = {one.__name__: one for one in (Timeout, Shutdown, Interrupted)}
+GATE_S = 1.0
+
+
+class JobControl:
+    """Reads the control pipe in a thread. Each message has the number of the assignment that it concerns."""
+
+    def __init__(self, pipe: Pipe, services: Services) -> None:
+        self._services = services
+        self._changed = threading.Condition()
+        self._run: Run | None = None
+        self._number = 0
+        self._is_closed = False
+        threading.Thread(target=self._read, args=(pipe,), name="belay-control", daemon=True).start()
+
+    def begin(self, run: Run) -> None:
+        """Set the run of the next assignment. Raise ``EOFError`` if the worker process has died."""
+        with self._changed:
+            if self._is_closed:
+                raise EOFError
+            self._run = run
+            self._number += 1
+            self._changed.notify()
+
+    def _read(self, pipe: Pipe) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                self._deliver(*pipe.receive())
+        with self._changed:
+            self._is_closed = True
+            if self._run is not None and not self._run.has_ended:
+                os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
+
+    def _deliver(self, number: int, message: ParkRequest | StopSignal | str) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._number >= number)  # It may have overtaken its assignment.
+            run = self._run if self._number == number else None
+        if run is None:
+            return
+        if isinstance(message, str):
+            name, _, cancel_reason = message.partition(":")
+            self._interrupt(run, INTERRUPTIONS[name], cancel_reason)
+        elif isinstance(message, ParkRequest):
+            self._services.held_slots.park(run)
+        elif run.on_stop_signal:
+            run.on_stop_signal()
+
+    def _interrupt(self, run: Run, reason: Interruption, cancel_reason: str) -> None:
+        if reason is Interrupted:
+            if run.cancel_stage:  # The worker process had not heard of that yet.
+                return
+            run.cancel_reason = cancel_reason
+        if reason is Shutdown:
+            # Stop writing, because a released job can start on another worker immediately.
+            self._services.gate.close(GATE_S)
+        run.interrupt(reason)

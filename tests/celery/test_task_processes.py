@@ -1,0 +1,83 @@
+"""What a worker process does for the processes of its tasks."""
+
+import pytest
+
+from tests.celery.test_bridge import call, create, skip_backoff, summary
+from tests.celery.test_worker import start_backlog
+
+
+@pytest.mark.slow
+def test_only_a_task_with_steps_opens_a_storage_connection(project):
+    tasks = """
+        from django_belay import step
+
+        @app.task(bind=True)
+        def busy(self):
+            self.update_state(state="PROGRESS")
+            if not self.request.retries:
+                raise self.retry(countdown=0)
+            raise ValueError(AsyncResult(self.request.id).state)
+
+        @step
+        def record():
+            pass
+
+        @app.task
+        def count():
+            for _ in range(2):
+                with connection.cursor() as cursor:
+                    cursor.execute(
+                        "SELECT FROM pg_stat_activity"
+                        " WHERE datname = current_database() AND application_name = 'belay-isolated'"
+                    )
+                    note(bool(cursor.rowcount))
+                record()
+    """
+    create(project, tasks)
+    call(project, "busy.apply_async(link_error=app.signature('shop.tasks.count', immutable=True))")
+    assert "ValueError: PROGRESS" in project.work("--preload", "--concurrency=1")
+    assert project.notes() == ["False", "True"]
+
+
+def test_task_that_has_lost_its_lease_does_not_start(project):
+    tasks = """
+        def lose_lease(context, call_next):
+            if context.attempt == 1:
+                with connection.cursor() as cursor:
+                    cursor.execute("UPDATE belay_jobs SET state = 'ready', leased_by = NULL, lease_until = NULL")
+            return call_next(context)
+
+        @app.task
+        def charge():
+            note("charged")
+    """
+    create(project, tasks, MIDDLEWARE=["shop.tasks.lose_lease"])
+    call(project, "charge.delay()")
+    project.work("--preload", "--concurrency=1")
+    assert (project.notes(), summary(project)) == (["charged"], [("charge", "succeeded", 2)])
+
+
+def test_stopping_worker_releases_the_tasks_that_it_claimed_ahead(project):
+    worker = start_backlog(project, short_s=600)
+    project.until(lambda: summary(project)[3][1] == "running")
+    worker.terminate()
+    project.until(lambda: summary(project)[3] == ("work", "ready", 0))
+    project.write("go")
+    assert worker.wait(30) == 0
+    assert project.notes() == list("012")
+
+
+def test_tasks_claimed_ahead_do_not_hold_up_other_queues(project):
+    setup = """
+        from django_belay import job
+
+        @job
+        def open_gate():
+            Path("go").touch()
+    """
+    start_backlog(project, short_s=600, setup=setup, concurrency=2)
+    project.until(lambda: summary(project)[3][1] == "running")
+    call(project, "open_gate.enqueue()")
+    project.until((project.path / "go").exists)
+    skip_backoff(project)
+    assert project.notes() == list("01234")
