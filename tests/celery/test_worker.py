@@ -393,7 +393,7 @@ def start_backlog(project, short_s, setup="", concurrency=1):
             if number == 2:
                 wait_for("go")
     """
-    create(project, dedent(tasks) + dedent(setup), "CELERY_WORKER_CONCURRENCY = 1", **QUICK_RECLAIM)
+    create(project, dedent(tasks) + dedent(setup), QUEUES={"celery": 1, "default": 1}, **QUICK_RECLAIM)
     call(project, "for number in range(5): work.delay(number)")
     worker = project.start_worker(f"--concurrency={concurrency}")
     project.until(lambda: "2" in project.notes())
