@@ -29,6 +29,7 @@ from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.capacity import Limit, read_limits
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.statements import statement
+from django_belay.utils import cores
 
 IDLE_S = 5.0
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
@@ -104,7 +105,7 @@ class Pool:
         while session := self._take_idle():
             if (
                 session.target == target
-                and read_result(session.connection)
+                and cores.wait(read_result, session.connection)
                 and not self.is_stale(session.connection)
             ):
                 self._make_way(session.connection)
@@ -240,7 +241,7 @@ def start_reset(connection: psycopg.Connection[Any], time_zone: str) -> bool:
 
 def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
     try:
-        connection.pgconn.send_query(query)
+        cores.wait(connection.pgconn.send_query, query)
     except psycopg.Error:
         return False
     return True

@@ -22,6 +22,7 @@ from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.pool import Pool, ServerFull, Session, read_result, start_reset
 from django_belay.db.job_connections.transactions import JobTransactions
 from django_belay.engine.run import Run, active_run
+from django_belay.utils import cores
 
 CANCEL_TIMEOUT_S = 2.0
 RETRY_S = 0.2
@@ -161,6 +162,7 @@ class PostgresBinding(Binding):
         django_pool, skipped = self.connection.pool, 0
         while True:
             opened = self._django.open(params)
+            cores.bind_queries(opened)
             if not django_pool:
                 return opened
             # Once all of them are replaced, a read-only session means that the database is read-only.

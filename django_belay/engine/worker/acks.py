@@ -22,6 +22,7 @@ from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
+from django_belay.utils import cores
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
@@ -189,7 +190,7 @@ class AckWriter:
             wait_s = min(wait_s, max(self._retry_at - time.monotonic(), 0.001))
         group: list[Ack] = []
         try:
-            first = self._inbox.get(timeout=wait_s)
+            first = cores.wait(self._inbox.get, timeout=wait_s)
             if first is not None:
                 group.append(first)
                 may_wait = not self._is_deferring if first.is_simple else self._is_deferring

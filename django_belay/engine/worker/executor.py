@@ -25,6 +25,7 @@ from django_belay.engine.worker.successors import Successors
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import Timeout
 from django_belay.storage.base import Ack
+from django_belay.utils import cores
 
 # An event loop that is unresponsive for this long is considered blocked.
 BLOCKED_S = 1.0
@@ -176,7 +177,7 @@ class Executor:
 
     def _work(self) -> None:
         try:
-            while self._wakeups.get():
+            while cores.wait(self._wakeups.get):
                 self._is_waking = False
                 while self._run_next():
                     pass

@@ -69,6 +69,7 @@ from django_belay.storage.base import (
     Demand,
     LimitedDemand,
 )
+from django_belay.utils import cores
 
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
@@ -80,6 +81,8 @@ THROTTLE_SHARE = 0.02
 MAX_LOCK_BACKOFF_S = 10.0
 # The longest wait for short jobs to finish before the next claim from a backlog.
 MAX_CLAIM_DELAY_S = 0.01
+# The same, in a process that saturates the core that --cpu-affinity gave it.
+SATURATED_DELAY_S = 0.05
 # Do not claim ahead for this long after jobs that were claimed ahead had to be released.
 AHEAD_PAUSE_S = 0.25
 # The longest that the next claim waits for such a release.
@@ -772,16 +775,25 @@ class Producer:
 
         # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
         # free slots waiting for longer than a round takes.
-        if not self.refills.is_on:
-            was_woken = self._sleep(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total)
-            if was_woken:
-                return
+        if not self.refills.is_on and self._let_jobs_finish(round_, round_s):
+            return
         filled_all_shares = all(round_.is_filled(queue) for queue in round_.requested)
         if filled_all_shares and self._count_free_slots() > 0:
             return
         # Wait for a tenth of the backlog's running jobs, so that the next claim is not for one job of hundreds.
         running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
         self._pause(poll_s, completions=max(running // 10, 1))
+
+    def _let_jobs_finish(self, round_: _Round, round_s: float) -> bool:
+        """Wait briefly for the running jobs. Return false on timeout."""
+        if cores.is_saturated() and round_.found_plain_backlog():
+            # More jobs could not run any sooner. Leave a fifth of the recent ones to run during the next claim.
+            since = round_.now - timedelta(seconds=SATURATED_DELAY_S)
+            released = self._slots.count_releases()  # First, so that no job is counted twice.
+            recent = released + sum(run.claimed_at >= since for run in self._executor.active())
+            if recent:
+                return self._sleep(SATURATED_DELAY_S, completions=recent - recent // 5)
+        return self._sleep(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total)
 
     def _wait_after_empty_round(self) -> None:
         # A queue that is at a limit may have jobs although the round got none, so a free slot ends the wait.

@@ -8,6 +8,7 @@ from queue import SimpleQueue
 from statistics import median
 
 from django_belay.engine.worker.slots import Slots
+from django_belay.utils import cores
 
 #: The number of claims that can overlap the claim loop's own.
 THREADS = 2
@@ -40,7 +41,7 @@ class Refills:
             has_cpu = time.process_time() - self._cpu_s < MAX_CPU_SHARE * elapsed_s
             self._are_slots_scarce = has_cpu and job_s > MIN_CLAIMS_PER_JOB * median(self._rounds_s)
             self._start_sample()
-        self.is_on = is_backlog and self._are_slots_scarce
+        self.is_on = is_backlog and self._are_slots_scarce and not cores.is_saturated()
         self._slots.on_release = partial(self._requests.put, True) if self.is_on and self.threads else None
 
     def turn_off(self) -> None:

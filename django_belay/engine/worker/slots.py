@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from django_belay.engine.options import QueueOptions
+from django_belay.utils import cores
 
 # Times for poke_in() that are further away than this, or beyond this many, are left to polling.
 MAX_TIMER_S = 60.0
@@ -76,6 +77,10 @@ class Slots:
         """Return the number of slots that this process's jobs occupy, for each queue that has any."""
         return Counter(self.running.copy()) - Counter(self.inherited)
 
+    def count_releases(self) -> int:
+        """Return the number of released slots that still count as occupied."""
+        return len(self._released)
+
     def apply_releases(self) -> set[str]:
         """Subtract the released slots from the counts, and return the affected queues."""
         inherited = self._next_inherited
@@ -101,7 +106,7 @@ class Slots:
         if 0 < completions <= len(self._released):
             self._wake.set()
         timer_s = self._timers[0] - time.monotonic() if self._timers else timeout_s
-        woken = self._wake.wait(min(timeout_s, timer_s))
+        woken = cores.wait(self._wake.wait, min(timeout_s, timer_s))
         self._wake_after = 0
         if woken:  # Keep a wake-up that arrives just after the timeout for the next wait.
             self._wake.clear()

@@ -35,7 +35,7 @@ from django_belay.engine.launcher import (
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
-from django_belay.engine.worker import forks
+from django_belay.engine.worker import core_choice, forks
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import startup
 from django_belay.management.worker_logging import configure_logging, logs_every_job
@@ -60,6 +60,7 @@ class Overrides:
     processes: int | None = None
     max_rss_bytes: int | None = None
     once: bool = False
+    cpu_affinity: bool = False
     verbosity: int = 1
     #: Whether the supervisor sends the socket of a fork server before its first message.
     receives_fork_server: bool = False
@@ -146,6 +147,8 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay.management.processes.hooks import build_services, worker_hooks
 
     options = overrides.apply(conf.worker_options())
+    if overrides.cpu_affinity:
+        core_choice.start()
     job_connections = JobConnections(processes=options.processes, logs_budget=True)
     threading.Thread(target=job_connections.measure_budget, name="belay-budget", daemon=True).start()
     storage = db.storage_for_worker(

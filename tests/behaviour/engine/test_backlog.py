@@ -14,10 +14,11 @@ import pytest
 
 from django_belay.contract.admission import Limits
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker import acks, refills
+from django_belay.engine.worker import acks, producer, refills
 from django_belay.engine.worker.slots import Slots
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.storage.base import JobFilter
+from django_belay.utils import cores
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 ONE_SLOT = {"default": QueueOptions(limit=1)}
@@ -162,3 +163,27 @@ def test_one_close_wakes_every_refill_thread():
         _, blocked = futures.wait(calls, DEADLINE_S)
         waiting.close()
     assert not blocked
+
+
+@pytest.fixture
+def saturated(monkeypatch):
+    monkeypatch.setattr(cores, "is_saturated", lambda: True)
+
+
+def test_saturated_process_waits_for_most_jobs_before_it_claims(make_child, saturated):
+    finish = threading.Event()
+    worker = make_child(lambda: finish.wait(DEADLINE_S), queues={"default": QueueOptions(limit=5)})
+    for _ in range(5):
+        worker.add()
+    with mock.patch.object(Slots, "wait", autospec=True, side_effect=Slots.wait) as wait:
+        worker.start()
+        eventually(lambda: wait.call_args_list)
+    finish.set()
+    assert wait.call_args_list[0] == mock.call(mock.ANY, producer.SATURATED_DELAY_S, completions=4)
+
+
+def test_saturated_process_starts_the_job_that_running_jobs_wait_for(make_child, saturated):
+    numbers, barrier = itertools.count(), threading.Barrier(2, timeout=DEADLINE_S)
+    drain(
+        make_child(lambda: next(numbers) == 1 or barrier.wait(), queues={"default": QueueOptions(limit=2)}), 3
+    )

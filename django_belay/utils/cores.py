@@ -1,0 +1,63 @@
+"""Make the threads of a worker process wake up on one CPU core, for ``belay_worker --cpu-affinity``.
+
+Linux wakes a thread on an idle core. There it finds the GIL taken and sleeps again, or takes the GIL and has to
+fetch the interpreter's memory from the other core's cache. Only one thread runs at a time, so one core is faster.
+
+A thread is bound only while it waits for PostgreSQL or for work, and afterwards merely stays where it woke up. Job
+code is never bound, so it counts every core, and so do the threads and programs that it starts.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# The cores of a thread that is waiting, and those of one that is not.
+_masks: tuple[set[int], set[int]] | None = None
+_is_saturated = False
+
+
+def bind(waiting: set[int], allowed: set[int], *, is_saturated: bool = False) -> None:
+    """Choose the cores for later waits, and those to return to."""
+    global _masks, _is_saturated
+    _masks, _is_saturated = (waiting, allowed), is_saturated
+
+
+def unbind() -> None:
+    global _masks
+    _masks = None
+
+
+def is_saturated() -> bool:
+    """Return whether this process has a core and recently used about as much of it as it could get."""
+    return _masks is not None and _is_saturated
+
+
+def wait(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function that releases the GIL, on this process's core if it has one."""
+    masks = _masks
+    if masks is None:
+        return function(*args, **kwargs)
+    # The calls fail if the cpuset has just changed. A job's timeout could interrupt suppress() before the second.
+    try:
+        try:  # noqa: SIM105
+            os.sched_setaffinity(0, masks[0])
+        except OSError:
+            pass
+        return function(*args, **kwargs)
+    finally:
+        try:  # noqa: SIM105
+            os.sched_setaffinity(0, masks[1])
+        except OSError:
+            pass
+
+
+def bind_queries(connection: Any) -> None:
+    """Make a psycopg connection wait on this process's core if it has one."""
+    if _masks is not None and not isinstance(connection.wait, partial):
+        connection.wait = partial(wait, connection.wait)
