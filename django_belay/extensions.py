@@ -63,8 +63,8 @@ class Extension(ABC):
         """Return the options of a claimed job's run, or raise ``Snooze``."""
 
     @abstractmethod
-    def get_stop_signal(self, job: Job) -> Awaiting:
-        """Return the signal that may ask a running task to stop. The worker process polls for it."""
+    def get_revocation_signal(self, job: Job) -> Awaiting:
+        """Return the signal that exists if a task has been revoked. The worker process polls for it."""
 
     @abstractmethod
     def on_cancel(self, job: Job) -> None:

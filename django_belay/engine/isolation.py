@@ -16,8 +16,8 @@ class ParkRequest:
     """The message of ``IsolatedRun.request_park()``."""
 
 
-class StopSignal:
-    """Tells a task's process to call ``Run.on_stop_signal``."""
+class RevocationNotice:
+    """Tells a task's process to call ``Run.on_revocation``."""
 
 
 class IsolatedRun(Run):

@@ -128,7 +128,7 @@ class Run:
         keeps_process: Whether an isolated job's process may run another job afterwards.
         on_cancel_stage: Called when ``cancel_stage`` advances, for a watchdog in another process.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
-        on_stop_signal: Called in a task's process while ``Extension.get_stop_signal()`` may exist. It must not block.
+        on_revocation: Called in a task's process when the task may have been revoked. It must not block.
         on_stuck: Called with the run if one of its steps does not stop after the step's own timeout.
         timed_steps: The run of the outermost step with a timeout in each thread, by thread ID.
     """
@@ -158,7 +158,7 @@ class Run:
         "log",
         "on_cancel_stage",
         "on_paused",
-        "on_stop_signal",
+        "on_revocation",
         "on_stuck",
         "parks_until",
         "pending",
@@ -200,7 +200,7 @@ class Run:
         self.is_abandoned = False
         self.keeps_process = False
         self.on_paused: Callable[[bool], None] | None = None
-        self.on_stop_signal: Callable[[], None] | None = None
+        self.on_revocation: Callable[[], None] | None = None
         self.on_stuck: Callable[[Run], None] | None = None
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.

@@ -81,3 +81,35 @@ def test_tasks_claimed_ahead_do_not_hold_up_other_queues(project):
     project.until((project.path / "go").exists)
     skip_backoff(project)
     assert project.notes() == list("01234")
+
+
+def test_stopping_worker_releases_a_task_that_waits_for_a_connection(project):
+    create(project, "@app.task\ndef work():\n    note('started')\n    wait_for('go')\n", JOB_CONNECTIONS=1)
+    call(project, "work.delay(); work.delay()")
+    places = project.sql("SELECT ready_at FROM belay_jobs ORDER BY id")
+    worker = project.start_worker("--preload", "--concurrency=2", "--queue=celery")
+    project.until(project.notes)
+    worker.terminate()
+    project.until(lambda: ("work", "ready", 0) in summary(project))
+    assert project.sql("SELECT ready_at FROM belay_jobs ORDER BY id") == places
+    project.write("go")
+    assert worker.wait(30) == 0
+    assert project.notes() == ["started"]
+
+
+def test_time_limit_kills_a_revoked_task_that_holds_the_gil(project):
+    tasks = """
+        import ctypes
+        from django_belay.engine.worker import interruptions
+
+        interruptions.POLL_S = 0.001  # Send enough notices to fill the pipe.
+
+        @app.task(bind=True, time_limit=3)
+        def stuck(self):
+            app.control.revoke(self.request.id)
+            ctypes.PyDLL(None).sleep(120)
+    """
+    create(project, tasks)
+    call(project, "stuck.delay()")
+    project.start_worker("--preload")
+    project.until(lambda: summary(project) == [("stuck", "cancelled", 2)])

@@ -105,7 +105,7 @@ class Bridge(Extension):
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         return self._worker.on_claim(self.app.tasks[definition.kind], definition.options, job, now)
 
-    def get_stop_signal(self, job: Job) -> Awaiting:
+    def get_revocation_signal(self, job: Job) -> Awaiting:
         message = Message.from_json(job.input.get("message"))
         task_id = message.task_id if message else derive_task_id(job)
         return Awaiting(scope=unique_key(task_id), name=REVOKED, read_scopes=())

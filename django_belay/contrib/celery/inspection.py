@@ -143,7 +143,7 @@ def _find_jobs(app: Celery, node: Node, command: str, **filters: Any) -> list[Jo
         ids = [pk for pk, holder in running if (holder or "").startswith(holders)]
     elif command == "scheduled":
         ids = list(waiting.filter(ready_at__gt=now))
-    else:  # Workers do not prefetch, so list the tasks that Celery would have prefetched.
+    else:  # Workers reserve tasks only briefly, so list those that Celery would have prefetched.
         due = waiting.filter(ready_at__lte=now).order_by("priority", "ready_at")
         ids = list(due[: _count_slots(node) * (app.conf.worker_prefetch_multiplier or 1)])
     return with_storage(lambda storage: storage.list_jobs(JobFilter(ids=ids), limit=len(ids) or 1))[::-1]

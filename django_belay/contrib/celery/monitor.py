@@ -72,7 +72,7 @@ class Monitor:
 
         signal.signal(signal.SIGUSR1, raise_pending)
         self._check = partial(copy_context().run, check)
-        run.on_stop_signal = self._may_be_revoked.set
+        run.on_revocation = self._may_be_revoked.set
         timer = threading.Timer(soft_limit_s, interrupt, [SoftTimeLimitExceeded()]) if soft_limit_s else None
         try:
             if timer:

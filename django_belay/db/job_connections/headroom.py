@@ -48,6 +48,7 @@ class Headroom:
         self._waiters: deque[Run] = deque()
         self._jobs = self._reserved = 0
         self._ceiling = math.inf
+        self._is_at_high_water = False  # Otherwise the ceiling may only be leaving room for other workers.
         self._counted_at = -math.inf
         self._counting_since: float | None = None
         self._owners: dict[int, int] = {}  # Job processes, by server process.
@@ -92,7 +93,7 @@ class Headroom:
         now, since = time.monotonic(), self._counting_since
         if since is not None and now - self._counted_at > MAX_AGE_S and now - since < COUNT_WAIT_S:
             return False
-        if not fits:
+        if not fits and self._is_at_high_water:
             self._pool.budget.warn_full()
         return fits
 
@@ -106,9 +107,11 @@ class Headroom:
 
     def _update(self) -> None:
         try:
-            ceiling = self._find_ceiling(self._count())
+            limits = self._count()
+            ceiling, self._is_at_high_water = self._find_ceiling(limits), find_room(limits) < MINIMUM
         except Exception as error:  # A job that needs the database reports the error itself.
-            ceiling = 0 if is_server_full(error) else math.inf
+            self._is_at_high_water = is_server_full(error)
+            ceiling = 0 if self._is_at_high_water else math.inf
         with self._changed:
             self._ceiling, self._counted_at, self._counting_since = ceiling, time.monotonic(), None
             self._changed.notify_all()

@@ -23,16 +23,16 @@ class Call(NamedTuple):
     number: int
     method: Callable[[Storage], Any]
 
-    def answer(self, storage: Storage) -> Answer:
+    def execute(self, storage: Storage) -> Response:
         try:
-            return Answer(self.number, self.method(storage))
+            return Response(self.number, self.method(storage))
         except BelayError as error:
-            return Answer(self.number, error=(type(error), error.args, vars(error)))
+            return Response(self.number, error=(type(error), error.args, vars(error)))
         except Exception as error:
-            return Answer(self.number, error=(StorageError, (f"{type(error).__name__}: {error}",), {}))
+            return Response(self.number, error=(StorageError, (f"{type(error).__name__}: {error}",), {}))
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """The result of a call. An error is sent in parts, because its class may not accept its own ``args``."""
 
     number: int
@@ -56,7 +56,7 @@ class WorkerLink:
         self.send_lock = threading.RLock()
         self._call_lock = threading.RLock()
         self._numbers = itertools.count()
-        self._answers: dict[int, Answer] = {}
+        self._responses: dict[int, Response] = {}
 
     def report(self, message: object) -> None:
         with self.send_lock, suppress(OSError):
@@ -68,8 +68,8 @@ class WorkerLink:
             self.pipe.send(message)
 
     def receive(self) -> Any:
-        """Return the next message between runs. Skip the answer to a call that a signal handler aborted."""
-        while isinstance(message := self.pipe.receive(), Answer):
+        """Return the next message between runs. Skip the response to a call that a signal handler aborted."""
+        while isinstance(message := self.pipe.receive(), Response):
             pass
         return message
 
@@ -85,13 +85,13 @@ class WorkerLink:
                     return self._exchange(Call(next(self._numbers), method)).get()
         return method(own)
 
-    def _exchange(self, call: Call) -> Answer:
+    def _exchange(self, call: Call) -> Response:
         self.report(call)
-        while call.number not in self._answers:
+        while call.number not in self._responses:
             if self.pipe.wait():
-                answer = self.pipe.receive()
-                self._answers[answer.number] = answer
-        return self._answers.pop(call.number)
+                response = self.pipe.receive()
+                self._responses[response.number] = response
+        return self._responses.pop(call.number)
 
 
 class _Methods:

@@ -1,4 +1,4 @@
-"""Interrupt the jobs that were cancelled with ``interrupt=True``, and pass on the stop signals of tasks."""
+"""Interrupt the jobs that were cancelled with ``interrupt=True``, and pass on the revocation signals of tasks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from time import monotonic
 
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Awaiting
-from django_belay.engine.isolation import IsolatedRun, StopSignal
+from django_belay.engine.isolation import IsolatedRun, RevocationNotice
 from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.executor import Executor
@@ -31,7 +31,7 @@ class Interruptions:
         self._found.intersection_update(active)
         runs = [run for run in active if run.created_at < before and run not in self._found]
         tasks = {
-            run: run.definition.extension.get_stop_signal(run.job)
+            run: run.definition.extension.get_revocation_signal(run.job)
             for run in active
             if isinstance(run, IsolatedRun) and run.definition.extension
         }
@@ -44,7 +44,7 @@ class Interruptions:
         except StorageError:  # An older journal owner lacks the call, so each task looks for its own signal.
             requested, signalled = set(), list(tasks)
         for task in signalled:
-            task.send(StopSignal())
+            task.send(RevocationNotice())
         for run in runs:
             if requested.issuperset(run.leases):  # A chunk continues while any of its jobs is wanted.
                 run.read_cancel_reason(self._services.storage)
@@ -54,7 +54,7 @@ class Interruptions:
     def _find_requests(
         self, leases: list[Lease], tasks: dict[IsolatedRun, Awaiting]
     ) -> tuple[set[Lease], list[IsolatedRun]]:
-        """Return the leases to interrupt, and the tasks whose stop signal exists."""
+        """Return the leases to interrupt, and the tasks whose revocation signal exists."""
         signals = [get_interruption(lease.job_id, lease.attempt) for lease in leases]
         signals += tasks.values()
         statuses, found = self._services.storage.check_waits([one.job_id for one in leases], signals)

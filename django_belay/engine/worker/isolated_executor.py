@@ -36,7 +36,7 @@ from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.engine.worker.forwarded_calls import Call
 from django_belay.engine.worker.pipe import Pipe
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import ProcessDied, Snooze, StorageError, Timeout
+from django_belay.exceptions import ProcessDied, Shutdown, Snooze, StorageError, Timeout
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack
 
@@ -107,6 +107,8 @@ class IsolatedExecutor:
         self._spawn = spawn
         self._lock = threading.Lock()
         self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
+        self._unreserved: set[Run] = set()  # The runs that are waiting for room in the connection budget.
+        self._unreserved_lock = threading.Lock()
         self._idle: list[_JobProcess] = []
         #: How long the last run of each kind took, if its process could be reused.
         self.durations_s: dict[str, float] = {}
@@ -147,17 +149,26 @@ class IsolatedExecutor:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run an isolated job, blocking until it finishes or its process exits, and return its acks."""
         started = time.perf_counter()
+        self._unreserved.add(run)
         reservation = self._services.hooks.around_process(run, START_S / 2)
         with reservation as may_start, contextlib.suppress(EOFError, OSError):
-            if may_start and (process := self._get_process(run)):
+            with self._unreserved_lock:
+                self._unreserved.discard(run)
+            if may_start and run.pending is None and (process := self._get_process(run)):
                 return self._run_in_process(run, process)
             may_start = False
         run.end()
         if run.is_abandoned:
             return []
-        error = self._exit_error(run) if may_start else Snooze(self._services.clock.now())
+        error = self._exit_error(run) if may_start else Snooze(run.job.ready_at or run.claimed_at)
         duration_s = time.perf_counter() - started
         return self._runner.execute_all(DecidedRun(run, error, duration_s=duration_s))
+
+    def release_unreserved(self) -> None:
+        """Release the jobs that are waiting for connections, so that none starts late in a grace period."""
+        with self._unreserved_lock:
+            for run in list(self._unreserved):
+                run.interrupt(Shutdown)
 
     def close(self) -> None:
         """Let the idle processes run their exit handlers."""
@@ -299,6 +310,7 @@ class _JobProcess:
             socket.send_fds(worker_socket, [b"."], [job_control.fileno()])
         self.pipe = Pipe(worker_socket, wait_s=POLL_INTERVAL_S)
         self._control = Pipe(control)
+        control.setblocking(False)  # A job that holds the GIL reads nothing, and must not block the watchdog.
         self.pipe.send(kind)
         with job_socket:  # An open copy would prevent EOF when the process exits.
             self._token = server.fork(job_socket)
@@ -329,7 +341,7 @@ class _JobProcess:
         """Return the next message that is not a call or a progress report. Raise ``EOFError`` if the process exits."""
         while isinstance(message := self._read(), Call | Counted | Paused | Held | CancelStage | Message):
             if isinstance(message, Call):
-                self.pipe.send(message.answer(self._services.storage.pinned_to([run.job])))
+                self.pipe.send(message.execute(self._services.storage.pinned_to([run.job])))
             elif isinstance(message, Paused):
                 run.set_paused(message.is_paused)
             elif isinstance(message, Held):

@@ -7,7 +7,7 @@ import os
 import signal
 import threading
 
-from django_belay.engine.isolation import ParkRequest, StopSignal
+from django_belay.engine.isolation import ParkRequest, RevocationNotice
 from django_belay.engine.run import Interrupted, Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.pipe import Pipe
@@ -46,7 +46,7 @@ class JobControl:
             if self._run is not None and not self._run.has_ended:
                 os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
 
-    def _deliver(self, number: int, message: ParkRequest | StopSignal | str) -> None:
+    def _deliver(self, number: int, message: ParkRequest | RevocationNotice | str) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._number >= number)  # It may have overtaken its assignment.
             run = self._run if self._number == number else None
@@ -57,8 +57,8 @@ class JobControl:
             self._interrupt(run, INTERRUPTIONS[name], cancel_reason)
         elif isinstance(message, ParkRequest):
             self._services.held_slots.park(run)
-        elif run.on_stop_signal:
-            run.on_stop_signal()
+        elif run.on_revocation:
+            run.on_revocation()
 
     def _interrupt(self, run: Run, reason: Interruption, cancel_reason: str) -> None:
         if reason is Interrupted:

@@ -289,6 +289,13 @@ class Producer:
         if self._find_excess_runs():
             self._slots.poke()
 
+    def park_excess_runs(self) -> None:
+        """Free the held slots beyond half in a draining process, because its replacement cannot free them."""
+        held = self._services.held_slots
+        for queue, slots in [(None, self._services.options.concurrency), *self._concurrency.items()]:
+            if run := held.find_excess(slots, queue):
+                held.park(run)
+
     def start_due(self, *, all_: bool = False) -> None:
         """Start the queued runs, and the chunks that are full or whose gather time has passed."""
         for chunk in self.chunks.pop_due(all_=all_):
@@ -637,7 +644,9 @@ class Producer:
         return {
             queue: share
             for queue, share in shares.items()
-            if queue in active and not self._queues[queue].limits.is_limited
+            if queue in active
+            and not self._queues[queue].limits.is_limited
+            and self._slots.running.get(queue, 0) <= self._concurrency[queue]  # It may have been lowered.
         }
 
     def _start_or_keep(self, queue: str, runs: list[Run]) -> None:

@@ -8,7 +8,7 @@ import textwrap
 
 from soak.bench.peers.comparisons import ORM, PLAIN, STEPS
 from soak.bench.peers.results import Results
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, DEPLOYED
 from soak.bench.site import ROOT
 
 PATH = ROOT / "README.md"
@@ -28,16 +28,18 @@ def _describe(results: Results) -> str:
         for row, peer in pairs
         for system in (BELAY, peer)
     ]
+    rates.append(results.values(ORM.scenario, DEPLOYED.name + ORM.variant, ORM.metric))
     runs = min(map(len, rates))
     if not runs:
         return ""
-    plain, pgqueuer, orm, celery, steps, dbos = map(statistics.median, rates)
+    plain, pgqueuer, orm, celery, steps, dbos, deployed = map(statistics.median, rates)
     cores = re.findall(r"\d+ cores", results.scenarios[PLAIN.scenario]["setup"]["Machine"])[0]
     count = f"at least {runs}" if max(map(len, rates)) > runs else runs
     return (
         f"On {cores} shared with PostgreSQL, one worker process ran about {round(plain, -2):,.0f} no-op jobs per "
         f"second at the default concurrency, or {plain / pgqueuer:.2f} times as many as PGQueuer. Jobs that read and "
         f"save a row ran at {orm / celery:.2f} times the rate of Celery with Redis, both with persistent database "
-        f"connections. Steps ran at {steps / dbos:.2f} times the rate of DBOS. "
+        f"connections, or {deployed / celery:.2f} times with `--processes 2 --cpu-affinity`. "
+        f"Steps ran at {steps / dbos:.2f} times the rate of DBOS. "
         + (f"These are medians of {count} runs." if runs > 1 else "These are the results of one run.")
     )

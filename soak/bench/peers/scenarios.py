@@ -13,9 +13,11 @@ from soak.bench.peers.measurements import Metrics, calls, drain, drain_or_send, 
 from soak.bench.peers.systems import (
     ASYNCPG,
     BELAY,
+    BOUND,
     BRIDGE,
     CELERY,
     DBOS,
+    DEPLOYED,
     JOURNAL,
     PROCRASTINATE,
     TASKS_DB,
@@ -56,7 +58,8 @@ def _shape(backlog: int, peers: Mapping[System, int], **workload: Any) -> Scenar
 def _orm(**options: Any) -> dict[str, Case]:
     workload = {"job": "orm", "backlog": probe.ORM_ROWS, **options}
     return (
-        _cases(BELAY, **workload)
+        _cases(BELAY, BOUND, **workload)
+        | _cases(DEPLOYED, **workload, processes=2)
         | _cases(CELERY, **workload | PREFORK | {"backlog": 4_000})
         | _cases(TASKS_DB, **workload | {"backlog": 2_000}, concurrency=1, processes=min(10, 2 * CORES))
         | _cases(PROCRASTINATE, **workload | {"backlog": 4_000}, processes=CORES)

@@ -39,6 +39,8 @@ BELAY = System(
     apps=("django_belay",),
 )
 JOURNAL = replace(BELAY, name="django_belay (journal)")
+BOUND = replace(BELAY, name="django_belay (CPU affinity)", worker=f"{BELAY.worker} --cpu-affinity")
+DEPLOYED = replace(BOUND, name="django_belay (CPU affinity, 2 processes)")
 ASYNCPG = System(
     name="PGQueuer (asyncpg)",
     # "pgq run" fails to start with Typer 0.29.

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_belay.engine.isolation import StopSignal
+from django_belay.engine.isolation import RevocationNotice
 from django_belay.engine.run import Run
-from django_belay.engine.worker.forwarded_calls import Answer, WorkerLink
+from django_belay.engine.worker.forwarded_calls import Response, WorkerLink
 from django_belay.engine.worker.job_control import JobControl
 from django_belay.engine.worker.pipe import Pipe
 from django_belay.exceptions import JobNotFound
@@ -37,14 +37,14 @@ def test_calls_are_forwarded_until_the_run_ends(pipes):
 
     def serve():
         while call := worker.receive():
-            worker.send(call.answer(SimpleNamespace(get_job=get_job)))
-        worker.send(Answer(-2))
+            worker.send(call.execute(SimpleNamespace(get_job=get_job)))
+        worker.send(Response(-2))
         worker.send("next")
 
     threading.Thread(target=serve, daemon=True).start()
     link, run = WorkerLink(process), make_run()
     storage = link.forward(run, SimpleNamespace(get_job=lambda job_id: "own"))
-    worker.send(Answer(-1, "the answer to an aborted call"))
+    worker.send(Response(-1, "the response to an aborted call"))
     assert storage.get_job(1_000_000) == "x" * 1_000_000
     with pytest.raises(JobNotFound) as caught:
         storage.get_job(job_id=0)
@@ -58,10 +58,10 @@ def test_calls_are_forwarded_until_the_run_ends(pipes):
 def test_control_message_reaches_only_the_run_that_it_concerns(pipes):
     worker, process = pipes
     control, runs, signalled = JobControl(process, None), [make_run(), make_run()], threading.Semaphore(0)
-    runs[1].on_stop_signal = signalled.release
+    runs[1].on_revocation = signalled.release
     try:
         control.begin(runs[0])
-        for message in [(2, StopSignal()), (1, "Timeout:"), (2, StopSignal())]:
+        for message in [(2, RevocationNotice()), (1, "Timeout:"), (2, RevocationNotice())]:
             worker.send(message)
         assert not signalled.acquire(timeout=0.01)
         control.begin(runs[1])
