@@ -187,3 +187,11 @@ def test_saturated_process_starts_the_job_that_running_jobs_wait_for(make_child,
     drain(
         make_child(lambda: next(numbers) == 1 or barrier.wait(), queues={"default": QueueOptions(limit=2)}), 3
     )
+
+
+@pytest.mark.parametrize(("running", "requested"), [(2, {"default": 4}), (3, {})])
+def test_queue_above_a_lowered_limit_claims_nothing_ahead(make_child, running, requested):
+    process = make_child(lambda: None, queues={"default": QueueOptions(limit=2)}).process
+    process.slots.take("default", running)
+    process.producer._ahead = {"default": 4}
+    assert process.producer._plan_round(0).requested == requested
