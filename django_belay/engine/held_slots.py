@@ -1,7 +1,8 @@
 """Keep steps that wait in place, for a backoff or a rate limit, from taking the slots that other jobs need.
 
 Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held.
-The claim loop finds out whether jobs are due, and parks one run at a time.
+The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
+parks them all, because its replacement cannot.
 """
 
 from __future__ import annotations
@@ -80,6 +81,11 @@ class HeldSlots:
             return None
         first = max(runs, key=held.__getitem__)
         return first if held[first].can_park else None
+
+    def park_all(self) -> None:
+        for run, hold in self._held.copy().items():
+            if hold.can_park:
+                self.park(run)
 
     def park(self, run: Run) -> None:
         """End all of a run's current waits."""

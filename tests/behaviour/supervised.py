@@ -19,7 +19,7 @@ DEADLINE_S = 20.0
 
 #: A worker process relies on process exit to close its sockets and event loop. Keeping a reference to each
 #: stopped instance avoids a ResourceWarning.
-_stopped: list[WorkerProcess] = []
+_stopped: list[object] = []
 
 
 class Supervised:
@@ -48,13 +48,13 @@ class Supervised:
             return
 
     def stop(self) -> None:
+        _stopped.append(self)
         if not self._threads[0].is_alive():
             return
         self.channel.send({"t": "stop", "grace": 0.2})
         self._threads[0].join(DEADLINE_S)
         assert not self._threads[0].is_alive()
         self.channel.close()
-        _stopped.append(self.process)
 
     def wait_for_claim_loop(self) -> None:
         """Wait for a complete iteration of the claim loop that starts after this call."""

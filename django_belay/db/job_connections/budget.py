@@ -92,7 +92,10 @@ class Budget:
         self.warn_full()
 
     def warn_full(self) -> None:
-        self._warn("Database %r has few connections left; jobs are waiting for one.")
+        self._warn(
+            "Database %r has few connections left; jobs are waiting for one. "
+            "Run fewer worker processes, or set JOB_CONNECTIONS to let jobs go beyond 80%% of the limit."
+        )
 
     def acquire(self, run: Run | None, *, wait: bool) -> None:
         """Count one connection. With ``wait``, first wait for room or until the run is interrupted."""

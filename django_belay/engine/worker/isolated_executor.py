@@ -107,8 +107,8 @@ class IsolatedExecutor:
         self._spawn = spawn
         self._lock = threading.Lock()
         self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
-        self._unreserved: set[Run] = set()  # The runs that are waiting for room in the connection budget.
-        self._unreserved_lock = threading.Lock()
+        self._waiting: set[Run] = set()  # The runs that are waiting for room in the connection budget.
+        self._waiting_lock = threading.Lock()
         self._idle: list[_JobProcess] = []
         #: How long the last run of each kind took, if its process could be reused.
         self.durations_s: dict[str, float] = {}
@@ -149,11 +149,11 @@ class IsolatedExecutor:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run an isolated job, blocking until it finishes or its process exits, and return its acks."""
         started = time.perf_counter()
-        self._unreserved.add(run)
+        self._waiting.add(run)
         reservation = self._services.hooks.around_process(run, START_S / 2)
         with reservation as may_start, contextlib.suppress(EOFError, OSError):
-            with self._unreserved_lock:
-                self._unreserved.discard(run)
+            with self._waiting_lock:
+                self._waiting.discard(run)
             if may_start and run.pending is None and (process := self._get_process(run)):
                 return self._run_in_process(run, process)
             may_start = False
@@ -164,10 +164,10 @@ class IsolatedExecutor:
         duration_s = time.perf_counter() - started
         return self._runner.execute_all(DecidedRun(run, error, duration_s=duration_s))
 
-    def release_unreserved(self) -> None:
+    def release_waiting(self) -> None:
         """Release the jobs that are waiting for connections, so that none starts late in a grace period."""
-        with self._unreserved_lock:
-            for run in list(self._unreserved):
+        with self._waiting_lock:
+            for run in list(self._waiting):
                 run.interrupt(Shutdown)
 
     def close(self) -> None:

@@ -394,13 +394,13 @@ class WorkerProcess:
                 return False
             self.executor.start_queued()
             if self.executor.isolation is not None and self._deadline < math.inf:
-                self.executor.isolation.release_unreserved()
+                self.executor.isolation.release_waiting()
             if not self._is_claiming():
                 self.producer.release_overdue(timeout_s=0)
                 self.producer.start_due(all_=True)
                 self._report_occupied_slots()
                 if self._deadline == math.inf and not self._once:
-                    self.producer.park_excess_runs()
+                    self._services.held_slots.park_all()  # A replacement needs the slots.
             time.sleep(0.02)
         self._report_occupied_slots()
         return True

@@ -289,13 +289,6 @@ class Producer:
         if self._find_excess_runs():
             self._slots.poke()
 
-    def park_excess_runs(self) -> None:
-        """Free the held slots beyond half in a draining process, because its replacement cannot free them."""
-        held = self._services.held_slots
-        for queue, slots in [(None, self._services.options.concurrency), *self._concurrency.items()]:
-            if run := held.find_excess(slots, queue):
-                held.park(run)
-
     def start_due(self, *, all_: bool = False) -> None:
         """Start the queued runs, and the chunks that are full or whose gather time has passed."""
         for chunk in self.chunks.pop_due(all_=all_):

@@ -90,7 +90,7 @@ class Command(arguments.ParsingCommand):
         parser.add_argument(
             "--cpu-affinity",
             action="store_true",
-            help="Wake each worker process's threads on one core. Needs Linux.",
+            help="Speed up ORM jobs by waking each process's threads on one core. Needs Linux.",
         )
         parser.add_argument(
             "--rerun-command",

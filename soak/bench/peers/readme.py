@@ -39,7 +39,8 @@ def _describe(results: Results) -> str:
         f"On {cores} shared with PostgreSQL, one worker process ran about {round(plain, -2):,.0f} no-op jobs per "
         f"second at the default concurrency, or {plain / pgqueuer:.2f} times as many as PGQueuer. Jobs that read and "
         f"save a row ran at {orm / celery:.2f} times the rate of Celery with Redis, both with persistent database "
-        f"connections, or {deployed / celery:.2f} times with `--processes 2 --cpu-affinity`. "
+        f"connections, or {deployed / celery:.2f} times with `--processes 2 --cpu-affinity`, which "
+        "runs twice as many at once. "
         f"Steps ran at {steps / dbos:.2f} times the rate of DBOS. "
         + (f"These are medians of {count} runs." if runs > 1 else "These are the results of one run.")
     )

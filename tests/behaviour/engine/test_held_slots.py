@@ -78,13 +78,13 @@ def test_waits_hold_half_of_the_slots_only_while_other_jobs_are_due(make_child, 
     release.set()
 
 
-def test_draining_process_leaves_half_of_the_slots_to_its_replacement(make_child):
+def test_draining_process_leaves_held_slots_to_its_replacement(make_child):
     worker = make_child(backs_off, step_defaults=LONG, concurrency=2)
     waiting = [worker.add() for _ in range(2)]
     worker.start()
     eventually(lambda: len(worker.bench.services.held_slots._held) == 2)
     worker.process.stop(None)
-    eventually(lambda: Counter(map(worker.state, waiting)) == {"running": 1, "ready": 1})
+    eventually(lambda: Counter(map(worker.state, waiting)) == {"ready": 2})
 
 
 def test_job_that_parks_twice_leaves_no_unit_idle_and_keeps_its_place(driver):
