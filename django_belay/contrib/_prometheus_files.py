@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 
 from django_belay._compat.prometheus import rename_process
+from django_belay._platform import processes
 
 
 def reuse_metric_files() -> None:
@@ -25,10 +26,10 @@ def reuse_metric_files() -> None:
     from prometheus_client import values
 
     name = _ProcessName(directory)
-    os.register_at_fork(after_in_child=name.forget)
+    processes.register_at_fork(after_in_child=name.forget)
     atexit.register(name.remove_gauges)
     # A Celery task's process skips inherited exit handlers.
-    os.register_at_fork(after_in_child=lambda: atexit.register(name.remove_gauges))
+    processes.register_at_fork(after_in_child=lambda: atexit.register(name.remove_gauges))
     rename_process(values.ValueClass, name.get)  # A fork inherits metrics.
     values.ValueClass = values.MultiProcessValue(name.get)  # type: ignore[no-untyped-call]
     remove_dead_gauges()

@@ -17,7 +17,6 @@ For example, without an outbox::
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -29,6 +28,7 @@ from typing import Any, Self, cast
 from django.core.signals import setting_changed
 
 from django_belay import conf, db
+from django_belay._platform import processes
 from django_belay.contract.actions import Cancel, Unfreeze
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection, testcase_commits
@@ -54,7 +54,7 @@ _MAX_JOBS_PER_WRITE = 50_000
 
 _stores: list[StoreClient] = []
 _outboxes: list[Outbox] = []
-os.register_at_fork(after_in_child=_outboxes.clear)
+processes.register_at_fork(after_in_child=_outboxes.clear)
 
 
 class JournalClient:

@@ -7,7 +7,6 @@ The configured journal is never opened.
 from __future__ import annotations
 
 import atexit
-import os
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from django.db.models.signals import post_migrate
 
 from django_belay import conf
 from django_belay._compat.django import list_test_blocks
+from django_belay._platform import processes
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.db import temporary_directories
@@ -247,7 +247,7 @@ def _reset_on_flush(**arguments: Any) -> None:
 
 post_migrate.connect(_reset_on_flush, dispatch_uid=__name__)
 atexit.register(_journal.reset)
-os.register_at_fork(after_in_child=_journal.detach)
+processes.register_at_fork(after_in_child=_journal.detach)
 
 
 def _open(root: Path) -> JournalStore:

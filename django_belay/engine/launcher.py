@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from django_belay._platform import processes
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
@@ -188,7 +189,7 @@ def reset_signals_in_forks() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    os.register_at_fork(after_in_child=reset)
+    processes.register_at_fork(after_in_child=reset)
 
 
 def open_standard_files() -> None:

@@ -24,6 +24,7 @@ import psycopg
 from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
+from django_belay._platform import processes
 from django_belay.db.job_connections.budget import Budget, find_room
 from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.capacity import Limit, read_limits
@@ -96,7 +97,7 @@ class Pool:
         # At the last count: the server's free connections below HIGH_WATER, and those plus this pool's own.
         self._room = self._ceiling = math.inf
         self._counted_at = -math.inf
-        os.register_at_fork(after_in_parent=self._note_fork)
+        processes.register_at_fork(after_in_parent=self._note_fork)
 
     def get(self, params: dict[str, Any]) -> Session:
         """Return an idle session that was opened with these parameters, or open one."""

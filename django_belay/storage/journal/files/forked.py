@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
+from django_belay._platform import processes
+
 _registered_fds: Final[set[int]] = set()
 _process_id = os.getpid()
 
@@ -37,4 +39,4 @@ def _replace_in_child() -> None:
     _registered_fds.clear()
 
 
-os.register_at_fork(after_in_child=_replace_in_child)
+processes.register_at_fork(after_in_child=_replace_in_child)

@@ -1,0 +1,13 @@
+"""The differences between POSIX systems and Windows.
+
+``posix`` and ``windows`` have the same modules with the same names. The POSIX versions document the interface.
+"""
+
+import sys
+
+if sys.platform == "win32":
+    from django_belay._platform.windows import files, processes, sockets
+else:
+    from django_belay._platform.posix import files, processes, sockets
+
+__all__ = ["files", "processes", "sockets"]

@@ -1,0 +1,1 @@
+"""The platform interface on Windows, which is supported for development."""
