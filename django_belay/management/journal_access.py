@@ -1,6 +1,6 @@
 """Get exclusive access to a journal's store for ``belay_journal``, while other processes may be using it.
 
-Both locks here are on directories. They create no files, and are released if their holder is killed.
+Both locks here are on directories. They are released if their holder is killed.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.files.ownership import acquire
@@ -20,9 +21,6 @@ from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
 from django_belay.storage.journal.store.ids import first_id_at
-
-# isort: split
-import fcntl  # After the journal's files package, which explains why Windows is unsupported.
 
 #: How long an idle owner has to stop listening. An owner that doesn't is assumed to be in use.
 RELEASE_TIMEOUT_S: Final = 2.0
@@ -37,8 +35,8 @@ def release_idle_owner(store: str | Path) -> None:
     if journal.store != Path(os.path.realpath(store)) or not journal.is_locked():
         return
     # The caller reports a store that is inaccessible or still locked.
-    with suppress(OSError, Unavailable), closing(disk.open_directory(str(journal.run))) as run:
-        fcntl.flock(run.fd, fcntl.LOCK_SH)
+    with suppress(OSError, Unavailable), _open_lock(journal.run, "release.lock") as run:
+        files.lock(run.fd, shared=True)
         started_at = time.monotonic()
         while journal.is_locked():
             timeout_s = RELEASE_TIMEOUT_S if journal.has_owner() else SHUTDOWN_TIMEOUT_S
@@ -50,8 +48,8 @@ def release_idle_owner(store: str | Path) -> None:
 def is_release_requested(journal: JournalDirectory) -> bool:
     """Return whether a command is waiting in :func:`release_idle_owner`."""
     try:
-        with closing(disk.open_directory(str(journal.run))) as run:
-            fcntl.flock(run.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with _open_lock(journal.run, "release.lock") as run:
+            files.lock(run.fd, wait=False)
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
@@ -72,8 +70,8 @@ def recover_journal(
         journal.store.lstat()
     except FileNotFoundError:
         return {"replaced": False, "reason": "The store does not exist yet."}
-    with closing(disk.open_directory(str(journal.directory))) as directory:
-        fcntl.flock(directory.fd, fcntl.LOCK_EX)
+    with _open_lock(journal.directory, "store.lock") as directory:
+        files.lock(directory.fd)
         deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
         while True:
             try:
@@ -94,6 +92,10 @@ def recover_journal(
             if result is None:
                 return {"replaced": False, "reason": "The last write is intact."}
             return {"replaced": True, "original": result[0], "bytes_dropped": result[1]}
+
+
+def _open_lock(directory: Path, name: str) -> closing[disk.File]:
+    return closing(disk.File(fd=files.open_directory_lock(str(directory), name), path=str(directory)))
 
 
 def _skip_ids(journal: JournalDirectory, written_at_ms: int) -> None:

@@ -36,7 +36,7 @@ SYNC = JournalOptions(
 )
 COPY_OPTIONS = CopyOptions(durability="sync", validated_filesystem=True)
 NAME = re.compile(r"[a-z]+(\.[a-z_]+)+")
-WRITE_CALL = re.compile(r"\bos\.(write|pwrite|writev|fsync|fdatasync|rename|replace|unlink|remove|rmdir|mkdir|makedirs|truncate|ftruncate|link|symlink)\(")  # fmt: skip
+WRITE_CALL = re.compile(r"(\bos|files)\.(create|exchange|write|pwrite|writev|fsync|fdatasync|rename|replace|unlink|remove|rmdir|mkdir|makedirs|truncate|ftruncate|link|symlink)\(")  # fmt: skip
 
 
 def sources() -> list[Path]:

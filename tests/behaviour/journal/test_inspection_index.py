@@ -537,7 +537,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     def statvfs(path: Path) -> Any:
         return SimpleNamespace(f_bavail=1, f_frsize=4096) if disk.is_full else real_statvfs(path)
 
-    monkeypatch.setattr(module.os, "statvfs", statvfs)
+    monkeypatch.setattr("os.statvfs", statvfs)
     return disk
 
 
@@ -571,7 +571,7 @@ def test_rebuild_that_does_not_fit_waits_for_disk_space(
         checks.append(path)
         return SimpleNamespace(f_bavail=disk.free_bytes, f_frsize=1)
 
-    monkeypatch.setattr(module.os, "statvfs", statvfs)
+    monkeypatch.setattr("os.statvfs", statvfs)
     with (
         patch.object(module, "populate_index", wraps=module.populate_index) as populate,
         indexed(journal_store, path),

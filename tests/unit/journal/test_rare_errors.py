@@ -14,12 +14,13 @@ from typing import Any
 import pytest
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalFull
 from django_belay.storage.journal.files import backup as backup_module
 from django_belay.storage.journal.files import base as base_module
 from django_belay.storage.journal.files import compaction as compaction_module
 from django_belay.storage.journal.files import delta as delta_module
-from django_belay.storage.journal.files import failpoints, layout, writer_process
+from django_belay.storage.journal.files import failpoints, layout
 from django_belay.storage.journal.files import journal as journal_module
 from django_belay.storage.journal.files import tail as tail_module
 from django_belay.storage.journal.files.backup import CopyOptions, backup, decode_catalog, restore
@@ -244,7 +245,7 @@ def test_tail_starts_at_wrong_sequence(root: Path) -> None:
 
 
 def test_file_system_without_rename_noreplace(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer_process, "rename_noreplace", lambda *names: None)
+    monkeypatch.setattr(files, "rename_noreplace", lambda *names: None)
     assert catch_code(open_journal, str(root), OPTIONS) == "rename_noreplace_unsupported"
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from django_belay._platform import files
 from django_belay.storage import journal
 from django_belay.storage.journal.files import writer_process
 
@@ -36,8 +37,8 @@ def test_rename_without_renameat2_never_replaces(tmp_path, directory, monkeypatc
     create(tmp_path / "old")
     create(tmp_path / "taken")
     with pytest.raises(FileExistsError):
-        writer_process.rename_noreplace(directory, "old", directory, "taken")
-    writer_process.rename_noreplace(directory, "old", directory, "new")
+        files.rename_noreplace(directory, "old", directory, "taken")
+    files.rename_noreplace(directory, "old", directory, "new")
     assert sorted(os.listdir(tmp_path)) == ["new", "taken"]
 
 
@@ -45,7 +46,7 @@ def test_rename_without_renameat2_on_an_unknown_architecture(directory, monkeypa
     monkeypatch.setattr(ctypes, "CDLL", Musl)
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "", "", "", "vax")))
     with pytest.raises(OSError, match=r"no renameat2.*vax"):
-        writer_process.rename_noreplace(directory, "old", directory, "new")
+        files.rename_noreplace(directory, "old", directory, "new")
 
 
 @pytest.mark.parametrize(
@@ -73,4 +74,4 @@ def test_append_uses_fullfsync(tmp_path, monkeypatch, failure, expected):
 
 def test_every_sync_goes_through_one_function():
     sources = Path(journal.__file__).parent.rglob("*.py")
-    assert sum(path.read_text().count("os.fsync(") for path in sources) == 1
+    assert sum(path.read_text().count("os.fsync(") for path in sources) == 0

@@ -8,7 +8,6 @@ copy before opening it. Never run both the source and the copy, because they hav
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -19,6 +18,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django_belay._platform import files as platform_files
 from django_belay.exceptions import JournalLocked
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.segment import parse_segment_name
@@ -90,7 +90,7 @@ def backup(
         if verify is not None:
             _check_catalog(files, verify)
         synced = options.durability == "sync"
-        pinned = {os.path.relpath(file.path, root.path): file for file in live}
+        pinned = {_get_catalog_path(file, root): file for file in live}
         # A backup that root makes must not disclose the jobs to the user of some other directory.
         inherit_user = verify is not None or os.fstat(root.fd).st_uid == os.fstat(parent.fd).st_uid
         _copy_tree(
@@ -132,7 +132,7 @@ def restore(
 def _check_paths(source: str, destination: str, catalog: str, verify: str | None) -> None:
     catalogs = [catalog] if verify is None else [catalog, verify]
     for path in (source, destination, *catalogs):
-        parts = path.split("/")
+        parts = path.split(os.sep)
         if not os.path.isabs(path) or "\x00" in path or ".." in parts or os.path.normpath(path) != path:
             raise journal_error("argument", "unsafe_path", path=path)
     if (
@@ -176,13 +176,17 @@ def _list_files(root: Directory, live: dict[File, int], options: CopyOptions) ->
         if budget < 0:
             raise journal_error("resource_limit", "byte_budget", options.max_bytes, path=root.path)
         digest = disk.compute_sha256(file, size).hex()
-        files[os.path.relpath(file.path, root.path)] = Entry(size=size, sha256=digest)
+        files[_get_catalog_path(file, root)] = Entry(size=size, sha256=digest)
     for name in (layout.LOCK, layout.MARKER, layout.CURRENT):
         if name not in files:
             raise journal_error("discovery", "missing_metadata", name, path=root.path)
     if not any(parse_segment_name(path.rsplit("/", 1)[-1]) for path in files):
         raise journal_error("discovery", "missing_history", path=root.path)
     return files
+
+
+def _get_catalog_path(file: File, root: Directory) -> str:
+    return os.path.relpath(file.path, root.path).replace(os.sep, "/")
 
 
 def _walk(directory: Directory, depth: int) -> Iterator[tuple[File, int]]:
@@ -284,13 +288,13 @@ def _copy_tree(
             copied += files[path].size
             if path == layout.LOCK:
                 lock = locks.enter_context(closing(disk.open_file(stage, layout.LOCK)))
-                fcntl.flock(lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                platform_files.lock(lock.fd, wait=False)
             if progress is not None:
                 progress(copied, total)
         if synced:
             _sync_directories(stage)
         try:
-            disk.rename_new(parent, stage_name, name, "copy.rename")
+            disk.rename_new(parent, stage_name, name, "copy.rename", opened=(stage, lock))
         except FileExistsError as error:
             raise journal_error("argument", "destination_exists", path=destination) from error
         if synced:

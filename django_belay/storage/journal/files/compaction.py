@@ -412,7 +412,11 @@ def _run_time_slice(steps: Iterator[None]) -> bool:
 def _publish(journal: Journal, build: _Build) -> None:
     root, generation = journal.ownership.root, journal.recovered.generation
     disk.rename_new(
-        generation.epochs, build.name, layout.epoch_name(build.manifest.epoch_id), "compact.generation.rename"
+        generation.epochs,
+        build.name,
+        layout.epoch_name(build.manifest.epoch_id),
+        "compact.generation.rename",
+        opened=(build.directory, build.segments, build.tail),
     )
     disk.fsync_dir(generation.epochs, "compact.generation.fsync_dir")
     _check_untouched(build, "renamed_candidate_mismatch")

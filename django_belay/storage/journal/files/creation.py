@@ -98,7 +98,13 @@ def _add_first_generation(root: Directory, write_segments: WriteSegments, point:
         layout.check_epoch(candidate)
         disk.fsync_dir(segments, f"{point}.segments.fsync_dir")
         disk.fsync_dir(candidate, f"{point}.fsync_dir")
-        disk.rename_new(epochs, name, layout.epoch_name(manifest.epoch_id), f"{point}.rename")
+        disk.rename_new(
+            epochs,
+            name,
+            layout.epoch_name(manifest.epoch_id),
+            f"{point}.rename",
+            opened=(candidate, segments),
+        )
         disk.fsync_dir(epochs, f"{point}.fsync_epochs")
     digest = hashlib.sha256(encoded).digest()
     return Current(store_id=manifest.store_id, epoch_id=manifest.epoch_id, manifest_sha256=digest)

@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
@@ -38,7 +39,7 @@ class DeltaWriter:
 
     def __init__(self, manifest: Manifest, tail: File, selection: Selection, next_order: int) -> None:
         self.records_written = 0
-        self.crc = crc32c(os.pread(tail.fd, HEADER_BYTES, 0))
+        self.crc = crc32c(files.pread(tail.fd, HEADER_BYTES, 0))
         self._manifest = manifest
         self._tail = tail
         self._selection = selection

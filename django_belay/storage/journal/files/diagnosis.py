@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import stat
 from itertools import islice
+from pathlib import PurePath
 from typing import Final, NamedTuple
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.messages import ADVICE
@@ -67,8 +69,8 @@ def diagnose(error: JournalError, path: str | None) -> JournalError:
 
 def _diagnose_path(path: str) -> _Diagnosis | None:
     """Describe the contents of an absolute path, or return None if it appears to be a store."""
-    current = "/"
-    for name in filter(None, path.split("/")):
+    current, *names = PurePath(path).parts
+    for name in names:
         parent, current = current, os.path.join(current, name)
         try:
             info = os.lstat(current)
@@ -92,12 +94,12 @@ def _diagnose_path(path: str) -> _Diagnosis | None:
 
 def _diagnose_permissions(path: str) -> _Diagnosis | None:
     """Describe the first component of ``path`` that the current user cannot access, if any."""
-    reached = "/"
+    reached, *names = PurePath(os.path.abspath(path)).parts
     try:
-        for name in filter(None, path.split("/")):
+        for name in names:
             os.lstat(os.path.join(reached, name))
             reached = os.path.join(reached, name)
-        os.close(os.open(reached, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
+        os.close(os.open(reached, files.READ_FLAGS))
     except OSError as error:
         return _describe_denied(reached) if isinstance(error, PermissionError) else None
     return None
@@ -106,7 +108,7 @@ def _diagnose_permissions(path: str) -> _Diagnosis | None:
 def _describe_denied(path: str) -> _Diagnosis:
     info = os.lstat(path)
     return _Diagnosis(
-        f"a path that user {os.geteuid()} cannot read ({_escape(path)}, owned by user {info.st_uid} "
+        f"a path that user {files.user_id()} cannot read ({_escape(path)}, owned by user {info.st_uid} "
         f"with mode {stat.S_IMODE(info.st_mode):04o})",
         "Run the command as the user that runs the workers.",
     )

@@ -1,7 +1,7 @@
 """Low-level file operations. Each operation that modifies a store has a named failpoint for tests.
 
 Files are addressed by name relative to an open directory, so no path component is resolved twice and
-symbolic links are never followed.
+symbolic links are never followed. Windows gives neither guarantee.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import hashlib
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,16 +19,12 @@ from pathlib import Path
 
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan
 
 from . import failpoints, writer_process
-
-DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-# A store's parent directories often allow traversal but not listing.
-TRAVERSAL_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +44,7 @@ class Directory(File):
 
     def child(self, name: str) -> str:
         """Return the full path of an entry in this directory."""
-        return f"{self.path}/{name}"
+        return f"{self.path}{os.sep}{name}"
 
 
 def io_error(error: OSError, path: str) -> JournalError:
@@ -76,34 +72,23 @@ def wrap_os_errors(path: str) -> Iterator[None]:
 
 
 def open_directory(name: str, *, within: Directory | None = None) -> Directory:
-    fd = os.open(name, DIRECTORY_FLAGS, dir_fd=within.fd if within else None)
+    fd = files.open_directory(name, within.fd if within else None)
     return Directory(fd=fd, path=within.child(name) if within else name)
 
 
 def open_path(path: str) -> Directory:
-    """Open a directory by absolute path, one component at a time so that no symbolic link is followed."""
-    names = ["/", *filter(None, path.split("/"))]
-    fd: int | None = None
-    for number, name in enumerate(names, start=1):
-        flags = DIRECTORY_FLAGS if number == len(names) else TRAVERSAL_FLAGS
-        try:
-            child_fd = os.open(name, flags, dir_fd=fd)
-        finally:
-            if fd is not None:
-                os.close(fd)
-        fd = child_fd
-    assert fd is not None
-    return Directory(fd=fd, path="/" + "/".join(names[1:]))
+    """Open a directory by absolute path, without following a symbolic link in any component."""
+    return Directory(fd=files.open_path(path), path=os.path.normpath(path).replace("//", "/"))
 
 
-def open_file(directory: Directory, name: str, flags: int = READ_FLAGS) -> File:
-    return File(fd=os.open(name, flags, dir_fd=directory.fd), path=directory.child(name))
+def open_file(directory: Directory, name: str, flags: int = files.READ_FLAGS) -> File:
+    return File(fd=files.open_file(directory.fd, name, flags), path=directory.child(name))
 
 
 def read_exactly(fd: int, offset: int, size: int) -> bytes:
     """Read ``size`` bytes at ``offset``. Return fewer bytes only at the end of the file."""
-    data = os.pread(fd, size, offset)
-    while 0 < len(data) < size and (chunk := os.pread(fd, size - len(data), offset + len(data))):
+    data = files.pread(fd, size, offset)
+    while 0 < len(data) < size and (chunk := files.pread(fd, size - len(data), offset + len(data))):
         data += chunk
     return data
 
@@ -116,7 +101,7 @@ def scan(file: File, size: int, segment_id: int, store_id: bytes, *, is_last: bo
 
 def read_chunks(file: File, end: int, position: int = 0) -> Iterator[bytes]:
     """Yield a file's bytes from ``position`` up to ``end`` or the end of the file."""
-    while position < end and (chunk := os.pread(file.fd, min(CHUNK_BYTES, end - position), position)):
+    while position < end and (chunk := files.pread(file.fd, min(CHUNK_BYTES, end - position), position)):
         yield chunk
         position += len(chunk)
 
@@ -149,17 +134,17 @@ def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] |
 
 def fsync(file: File, point: str) -> None:
     with failpoints.step("fsync", point, file.path):
-        writer_process.fsync(file.fd)
+        files.fsync(file.fd)
 
 
 def fsync_dir(directory: Directory, point: str) -> None:
     with failpoints.step("fsync_dir", point, directory.path):
-        writer_process.fsync(directory.fd)
+        files.fsync(directory.fd)
 
 
 def fsync_ancestors(path: str, point: str) -> None:
     """Sync all parent directories of ``path``, skipping those that the current user cannot open."""
-    while path != "/":
+    while path != os.path.dirname(path):
         path = os.path.dirname(path)
         try:
             directory = open_path(path)
@@ -172,7 +157,7 @@ def fsync_ancestors(path: str, point: str) -> None:
 def mkdir(directory: Directory, name: str, point: str, *, inherit_user: bool = True) -> Directory:
     """Create a directory with mode 0700 and open it."""
     with failpoints.step("mkdir", point, directory.child(name)):
-        os.mkdir(name, 0o700, dir_fd=directory.fd)
+        files.mkdir(directory.fd, name)
     if inherit_user:
         writer_process.inherit_user(directory.fd, name)
     return open_directory(name, within=directory)
@@ -180,19 +165,19 @@ def mkdir(directory: Directory, name: str, point: str, *, inherit_user: bool = T
 
 def inherit_user(path: Path) -> None:
     """Call ``writer_process.inherit_user()`` for a path that has just been created."""
-    if os.geteuid() == 0:
+    if files.is_root():
         with suppress(OSError), closing(open_directory(os.path.realpath(path.parent))) as directory:
             writer_process.inherit_user(directory.fd, path.name)
 
 
 def open_or_create(path: Path, flags: int) -> int:
     """Open a file outside the store, creating it with mode 0600 if it is missing."""
-    flags |= os.O_CLOEXEC
-    if os.geteuid() != 0:
+    flags |= files.OPEN_FLAGS
+    if not files.is_root():
         return os.open(path, flags | os.O_CREAT, 0o600)
     while True:  # The directory may belong to another user, so root follows no link.
         with suppress(FileNotFoundError):
-            return os.open(path, flags | os.O_NOFOLLOW)
+            return os.open(path, flags | files.NOFOLLOW_FLAGS)
         with suppress(FileExistsError):
             fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
             inherit_user(path)
@@ -201,7 +186,7 @@ def open_or_create(path: Path, flags: int) -> int:
 
 def write_file(path: Path, text: str = "") -> None:
     """Replace the contents of a file outside the store, creating it if it is missing."""
-    with open(open_or_create(path, os.O_WRONLY | os.O_TRUNC), "w", encoding="utf-8") as file:
+    with open(open_or_create(path, os.O_WRONLY | os.O_TRUNC), "w", encoding="utf-8", newline="") as file:
         file.write(text)
 
 
@@ -218,32 +203,39 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
             inherit_user(path)
 
 
-def rename_new(directory: Directory, old: str, new: str, point: str) -> None:
-    """Rename an entry within a directory. The new name must not already exist."""
-    with failpoints.step("rename", point, directory.child(old), target=directory.child(new)):
-        writer_process.rename_noreplace(directory.fd, old, directory.fd, new)
+def rename_new(directory: Directory, old: str, new: str, point: str, *, opened: Sequence[File] = ()) -> None:
+    """Rename an entry within a directory. The new name must not already exist.
+
+    Args:
+        opened: If the entry is a directory, all that is open at or below it. These stay open for reading.
+    """
+    with (
+        failpoints.step("rename", point, directory.child(old), target=directory.child(new)),
+        files.keep_open([file.fd for file in opened], directory.fd, old, new),
+    ):
+        files.rename_noreplace(directory.fd, old, directory.fd, new)
 
 
 def replace(directory: Directory, old: str, new: str, point: str) -> None:
     """Rename an entry within a directory, atomically replacing any existing entry."""
     with failpoints.step("replace", point, directory.child(old), target=directory.child(new)):
-        os.rename(old, new, src_dir_fd=directory.fd, dst_dir_fd=directory.fd)
+        files.replace(old, new, directory.fd)
 
 
 def exchange(directory: Directory, one: str, other: str, point: str) -> None:
     """Swap two entries of a directory atomically, so that neither name is ever missing."""
     with failpoints.step("exchange", point, directory.child(one), target=directory.child(other)):
-        writer_process.rename(directory.fd, one, directory.fd, other, writer_process.RENAME_EXCHANGE)
+        files.exchange(directory.fd, one, other)
 
 
 def unlink(directory: Directory, name: str, point: str) -> None:
     with failpoints.step("unlink", point, directory.child(name)):
-        os.unlink(name, dir_fd=directory.fd)
+        files.unlink(directory.fd, name)
 
 
 def rmdir(directory: Directory, name: str, point: str) -> None:
     with failpoints.step("rmdir", point, directory.child(name)):
-        os.rmdir(name, dir_fd=directory.fd)
+        files.rmdir(directory.fd, name)
 
 
 def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None:
@@ -256,7 +248,7 @@ def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None
 def entry_stat(directory: Directory, name: str) -> os.stat_result | None:
     """Stat a directory entry without following symbolic links. Return None if it does not exist."""
     try:
-        return os.stat(name, dir_fd=directory.fd, follow_symlinks=False)
+        return files.lstat(directory.fd, name)
     except FileNotFoundError:
         return None
 
@@ -269,4 +261,4 @@ def is_single_file(info: os.stat_result | None) -> bool:
 def is_same_entry(directory: Directory, name: str, fd: int) -> bool:
     """Return whether ``name`` still refers to the file or directory that is open as ``fd``."""
     info = entry_stat(directory, name)
-    return info is not None and os.path.samestat(info, os.fstat(fd))
+    return info is not None and files.samestat(info, os.fstat(fd))

@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalFull
 from django_belay.storage.journal.format.errors import journal_error
 
@@ -64,7 +65,7 @@ def check_store_path(path: str, durability: Durability, *, validated: bool) -> N
     if (other := layout.find_enclosing_store(path)) is not None:
         raise journal_error("argument", "overlapping_paths", f"inside the store {other}", path=path)
     parent = path
-    while not os.path.isdir(parent):
+    while not os.path.isdir(parent) and parent != os.path.dirname(parent):
         parent = os.path.dirname(parent)
     with disk.wrap_os_errors(parent), closing(disk.open_path(parent)) as directory:
         check_durable(Directory(fd=directory.fd, path=path), durability, validated=validated)
@@ -123,5 +124,4 @@ class DiskSpace:
     def refresh(self) -> None:
         """Read the free space from the file system."""
         self._refreshed_at = time.monotonic()
-        info = os.fstatvfs(self._directory.fd)
-        self._available = info.f_bavail * info.f_frsize - self.reserved
+        self._available = files.free_bytes(self._directory.fd) - self.reserved

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from django_belay._platform import processes
+from django_belay._platform import files, processes
 
 _registered_fds: Final[set[int]] = set()
 _process_id = os.getpid()
@@ -32,7 +32,7 @@ def _replace_in_child() -> None:
     # Redirect to /dev/null instead of closing, so that a later close() cannot affect an unrelated file.
     if not _registered_fds:
         return
-    null_fd = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    null_fd = os.open(os.devnull, os.O_RDWR | files.OPEN_FLAGS)
     for fd in _registered_fds:
         os.dup2(null_fd, fd, inheritable=False)
     os.close(null_fd)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalError, JournalLocked
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.extension import Frame
@@ -377,7 +378,8 @@ def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOp
     check_unchanged(recovered)
     revalidate(ownership, recovered)
     ownership.check_noreplace()
-    writer = SegmentWriter() if options.writer == "inline" else SubprocessWriter(ownership)
+    is_inline = options.writer == "inline" or not files.CAN_SHARE_LOCKS
+    writer = SegmentWriter() if is_inline else SubprocessWriter(ownership)
     try:
         _prepare_files(ownership, recovered)
         journal = Journal(ownership, recovered, _open_tail(recovered, writer, options), writer, options)

@@ -9,6 +9,7 @@ import stat
 from itertools import islice
 from typing import Final
 
+from django_belay._platform import files
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.segment import HEADER_BYTES, parse_segment_name
@@ -54,12 +55,13 @@ def candidate_name() -> str:
 
 def is_within(inner: str, outer: str) -> bool:
     """Return whether the absolute path ``inner`` is ``outer`` or lies below it."""
-    return inner == outer or inner.startswith(outer.rstrip("/") + "/")
+    inner, outer = os.path.normcase(inner), os.path.normcase(outer)
+    return inner == outer or inner.startswith(outer.rstrip(os.sep) + os.sep)
 
 
 def find_enclosing_store(path: str) -> str | None:
     """Return the root of the store that contains an absolute path, or None."""
-    while path != "/":
+    while path != os.path.dirname(path):
         path = os.path.dirname(path)
         if is_store(path):
             return path
@@ -73,13 +75,8 @@ def is_store(path: str) -> bool:
 
 def list_names(directory: Directory) -> list[str]:
     """Return the sorted names in a directory. Raise JournalError if there are too many."""
-    # Reopen the directory, because threads that list the same descriptor would share its position.
-    fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=directory.fd)
-    try:
-        with os.scandir(fd) as entries:
-            names = [entry.name for entry in islice(entries, MAX_ENTRIES + 1)]
-    finally:
-        os.close(fd)
+    with files.scandir(directory.fd) as entries:
+        names = [entry.name for entry in islice(entries, MAX_ENTRIES + 1)]
     if len(names) > MAX_ENTRIES:
         raise journal_error("resource_limit", "directory_entries", MAX_ENTRIES, path=directory.path)
     return sorted(names)
@@ -113,7 +110,7 @@ def check_root(root: Directory) -> list[str]:
 
 def check_epoch(epoch: Directory) -> None:
     """Check that a generation's directory contains only a regular MANIFEST file and ``segments``."""
-    with os.scandir(epoch.fd) as entries:
+    with files.scandir(epoch.fd) as entries:
         names = {entry.name for entry in islice(entries, 3)}
     is_valid = names == {MANIFEST, SEGMENTS} and is_single_file(entry_stat(epoch, MANIFEST))
     if not (is_valid and _is_directory(entry_stat(epoch, SEGMENTS))):

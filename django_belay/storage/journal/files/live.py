@@ -6,12 +6,12 @@ generation up to its last complete record is therefore a valid store that has ev
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections import deque
 from contextlib import ExitStack, closing, suppress
 from typing import Final
 
+from django_belay._platform import files
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.segment import segment_name
@@ -37,14 +37,14 @@ def _open_files(root: Directory, stack: ExitStack) -> dict[File, int]:
         names = [(root, name) for name in (layout.LOCK, layout.MARKER, layout.CURRENT)]
         names += [(generation.epoch, layout.MANIFEST)]
         names += [(generation.segments, segment_name(number)) for number in range(1, last_id + 1)]
-        files = [opened.enter_context(closing(disk.open_file(*name))) for name in names]
-        if not all(disk.is_single_file(os.fstat(file.fd)) for file in files):
+        pinned = [opened.enter_context(closing(disk.open_file(*name))) for name in names]
+        if not all(disk.is_single_file(os.fstat(file.fd)) for file in pinned):
             raise journal_error("discovery", "unsafe_file", path=root.path)
         recheck_generation(root, generation)
-        sizes, last = {file: os.fstat(file.fd).st_size for file in files}, files[-1]
-        fcntl.flock(last.fd, fcntl.LOCK_EX)  # Wait for the end of a batch. See writer_process.append().
+        sizes, last = {file: os.fstat(file.fd).st_size for file in pinned}, pinned[-1]
+        files.lock(last.fd)  # Wait for the end of a batch. See writer_process.append().
         sizes[last] = os.fstat(last.fd).st_size
-        fcntl.flock(last.fd, fcntl.LOCK_UN)
+        files.unlock(last.fd)
         scan = disk.scan(last, sizes[last], last_id, generation.store_id, is_last=True)
         try:
             deque(scan, maxlen=0)

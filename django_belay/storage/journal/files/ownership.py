@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 from contextlib import closing
 
+from django_belay._platform import files
 from django_belay.storage.journal.format.errors import journal_error
 
-from . import disk, forked, layout, writer_process
+from . import disk, forked, layout
 from .disk import Directory, File
 
 
@@ -40,7 +40,7 @@ class Ownership:
     def check_noreplace(self) -> None:
         """Reject a file system that cannot rename atomically without overwriting the target."""
         try:
-            writer_process.rename_noreplace(self.root.fd, layout.LOCK, self.root.fd, layout.LOCK)
+            files.rename_noreplace(self.root.fd, layout.LOCK, self.root.fd, layout.LOCK)
         except OSError as error:
             if error.errno == errno.EEXIST:
                 return
@@ -113,7 +113,7 @@ def _lock_existing(root: Directory) -> File:
 
 def _flock(root: Directory, lock: File) -> File:
     try:
-        fcntl.flock(lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        files.lock(lock.fd, wait=False)
     except OSError as error:
         lock.close()
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):

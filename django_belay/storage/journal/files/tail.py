@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS, MAX_U64
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_record
@@ -224,9 +225,7 @@ class Tail:
             raise journal_error("changed_view", "writer_state_mismatch", path=self.file.path)
 
     def _open_segment(self, segment_id: int) -> File:
-        file = disk.open_file(
-            self._segments, segment_name(segment_id), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
-        )
+        file = disk.open_file(self._segments, segment_name(segment_id), os.O_RDWR | files.NOFOLLOW_FLAGS)
         self._writer.register(file)
         return file
 

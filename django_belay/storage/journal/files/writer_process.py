@@ -1,7 +1,9 @@
 """The writer process, which writes a store's segments on behalf of the journal owner.
 
 This file runs as a script (``python -I -S writer_process.py``), so it may only import the standard
-library. The process inherits the store's lock and receives each batch in full before writing it. Killing
+library and the platform's ``files`` module.
+
+The process inherits the store's lock and receives each batch in full before writing it. Killing
 the journal owner therefore never leaves a partial record. The process exits when its socket is closed.
 
 A request is ``u32 length, u8 operation, body`` and a response is ``u32 errno, u64 result``. Requests
@@ -23,20 +25,20 @@ C         u32 slot                                    0
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
-import fcntl
 import os
 import signal
 import socket
 import struct
 import sys
 
-RENAME_NOREPLACE = 1
-RENAME_EXCL = 4  # macOS
-RENAME_EXCHANGE = 2  # RENAME_SWAP on macOS has the same value.
-# The number of the renameat2 system call on Linux, by machine and pointer size.
-SYS_RENAMEAT2 = {("x86_64", 8): 316, ("aarch64", 8): 276, ("riscv64", 8): 276}
+if __package__:
+    from django_belay._platform import files
+else:  # Load only this module, because importing the package is slow.
+    sys.dont_write_bytecode = True
+    sys.path.append(os.path.normpath(f"{__file__}/../../../../_platform/posix"))
+    import files  # type: ignore[import-not-found, no-redef]
+
 REQUEST = struct.Struct(">IB")
 RESPONSE = struct.Struct(">IQ")
 SLOT = struct.Struct(">I")
@@ -62,66 +64,26 @@ def append(fd: int, offset: int, data: bytes, cuts: list[int], *, sync: bool) ->
     if os.fstat(fd).st_size != offset:
         raise WriteMismatch
     position = 0
-    fcntl.flock(fd, fcntl.LOCK_SH)  # Keeps a backup from reading the file's size in the middle of a batch.
+    files.lock(fd, shared=True)  # Keeps a backup from reading the file's size in the middle of a batch.
     try:
         for size in cuts:
-            written = os.pwrite(fd, data[position : position + size], offset + position)
+            written = files.pwrite(fd, data[position : position + size], offset + position)
             if written != size:
                 raise OSError(errno.ENOSPC, f"short write: {written} of {size} bytes")
             position += size
     finally:
-        fcntl.flock(fd, fcntl.LOCK_UN)
+        files.unlock(fd)
     end = offset + len(data)
-    if position != len(data) or os.fstat(fd).st_size != end or os.pread(fd, len(data), offset) != data:
+    if position != len(data) or os.fstat(fd).st_size != end or files.pread(fd, len(data), offset) != data:
         raise WriteMismatch
     if sync:
-        fsync(fd)
+        files.fsync(fd)
     return end
-
-
-def fsync(fd: int) -> None:
-    """Flush a file or directory to permanent storage. On macOS, plain fsync stops at the drive's cache."""
-    if hasattr(fcntl, "F_FULLFSYNC"):
-        try:
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-            return
-        except OSError as error:
-            # Fall back only if the file system lacks the operation. A retry could hide an I/O error.
-            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
-                raise
-    os.fsync(fd)
-
-
-def rename_noreplace(directory_fd: int, old: str, new_directory_fd: int, new: str) -> None:
-    """Rename a file atomically, failing with EEXIST if the new name exists."""
-    flag = RENAME_EXCL if sys.platform == "darwin" else RENAME_NOREPLACE
-    rename(directory_fd, old, new_directory_fd, new, flag)
-
-
-def rename(directory_fd: int, old: str, new_directory_fd: int, new: str, flag: int) -> None:
-    """Rename a file with a flag of ``renameat2``, or of ``renameatx_np`` on macOS."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    paths = (directory_fd, os.fsencode(old), new_directory_fd, os.fsencode(new))
-    if sys.platform == "darwin":
-        result = libc.renameatx_np(*paths, flag)
-    elif hasattr(libc, "renameat2"):
-        result = libc.renameat2(*paths, flag)
-    else:  # Older versions of musl have no wrapper for the system call.
-        machine = os.uname().machine
-        call = SYS_RENAMEAT2.get((machine, struct.calcsize("P")))
-        if call is None or sys.platform != "linux":
-            raise OSError(errno.ENOSYS, f"the C library has no renameat2 ({sys.platform}, {machine})", new)
-        result = libc.syscall(ctypes.c_long(call), *paths, flag)
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), new)
 
 
 def create(directory_fd: int, name: str) -> int:
     """Create a file with mode 0600. Fail if the name exists, even as a symbolic link."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    fd = os.open(name, flags, 0o600, dir_fd=directory_fd)
-    os.fchmod(fd, 0o600)
+    fd = files.create(directory_fd, name)
     inherit_user(directory_fd, name)
     return fd
 
@@ -132,7 +94,7 @@ def inherit_user(directory_fd: int, name: str) -> None:
     Root can still use the entry, and so can a site that runs as that user. Root keeps the entry if it cannot
     give it away, or could not use it afterward, as in a container with few capabilities.
     """
-    if os.geteuid() != 0:
+    if not files.is_root():
         return
     with contextlib.suppress(OSError):
         user = _find_user(directory_fd, name)
@@ -191,12 +153,12 @@ def _execute(operation: int, body: bytes, fds: list[int], slots: dict[int, int])
         cuts = list(struct.unpack_from(f">{count}I", body, WRITE.size))
         return append(fd, offset, body[start:], cuts, sync=bool(sync))
     if operation == ord("S"):
-        fsync(fd)
+        files.fsync(fd)
     elif operation == ord("N"):
         return _assign_slot(slots, create(fd, os.fsdecode(body[SLOT.size :])))
     elif operation == ord("R"):
         old, new = body[SLOT.size :].split(b"\x00")
-        rename_noreplace(fd, os.fsdecode(old), fd, os.fsdecode(new))
+        files.rename_noreplace(fd, os.fsdecode(old), fd, os.fsdecode(new))
     elif operation == ord("C"):
         os.close(slots.pop(slot))
     return 0

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from django_belay._platform import files
 from django_belay.contract.names import job_scope
 from django_belay.records.reserved import JOB_SIGNALS
 from django_belay.storage.journal.files import disk
@@ -69,7 +70,7 @@ def _make_private(path: Path) -> None:
     if path.is_symlink():
         remove(path)
     try:
-        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | files.OPEN_FLAGS, 0o600))
         disk.inherit_user(path)  # SQLite does the same for its other files.
     except FileExistsError:
         os.chmod(path, 0o600)  # Opening and closing the file would drop this process's SQLite locks.

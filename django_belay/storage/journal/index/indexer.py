@@ -6,7 +6,6 @@ be written. An index that is behind catches up. One that is corrupt or belongs t
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import threading
 import time
@@ -15,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from django_belay._platform import files
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
@@ -332,8 +332,7 @@ class Indexer:
         file.write_watermark(mark)
 
     def _check_space(self, needed_bytes: int = 0) -> None:
-        stats = os.statvfs(self._path.parent)
-        if stats.f_bavail * stats.f_frsize < _RESERVE_BYTES + needed_bytes:
+        if files.free_bytes(self._path.parent) < _RESERVE_BYTES + needed_bytes:
             raise _RetryLater("the file system is nearly full")
 
     def _limit_wal_size(self, file: IndexFile) -> None:

@@ -10,12 +10,13 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
-from importlib.resources import files
+from importlib import resources
 from pathlib import Path
 from typing import Final
 
 import orjson
 
+from django_belay._platform import files
 from django_belay.exceptions import Contended, StorageError
 from django_belay.storage.base.rollups import WRITER_TTL_S, Rollup, dump_cutoffs, dump_rollups, load_rollups
 from django_belay.storage.journal.files import disk
@@ -66,10 +67,10 @@ class JournalRollups:
     def _create(self) -> None:
         """Create the file if needed, accessible only to the user that the journal belongs to."""
         with suppress(FileExistsError):
-            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | files.OPEN_FLAGS, 0o600))
             disk.inherit_user(self._path)
 
 
 @cache
 def _statement(name: str) -> str:
-    return files(__package__).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")
+    return resources.files(__package__).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")

@@ -32,11 +32,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
+from django_belay._platform import files
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from django_belay.storage.journal.files import disk, forked, layout
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.filesystem import Durability, check_store_path
-from django_belay.storage.journal.files.writer_process import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
 from django_belay.storage.journal.store.ids import IDS_PER_S
@@ -120,7 +120,7 @@ class JournalDirectory:
 
     def _sync_directory(self) -> None:
         with contextlib.closing(disk.open_directory(str(self.directory))) as directory:
-            fsync(directory.fd)
+            files.fsync(directory.fd)
 
     def prepare(self) -> None:
         """Create the directory and its ``run/`` subdirectory with mode 0700 if they're missing.
@@ -225,8 +225,8 @@ class JournalDirectory:
     def _publish(self, temp_path: Path) -> None:
         with contextlib.closing(disk.open_directory(str(self.directory))) as directory:
             try:
-                rename_noreplace(directory.fd, temp_path.name, directory.fd, self.store.name)
-                fsync(directory.fd)
+                files.rename_noreplace(directory.fd, temp_path.name, directory.fd, self.store.name)
+                files.fsync(directory.fd)
             except OSError as error:
                 raise disk.io_error(error, str(self.store)) from error
 
@@ -484,7 +484,7 @@ def _is_held(path: Path) -> bool:
 def _address(directory: Path, name: str) -> Iterator[str]:
     """Yield a path to ``directory / name`` that is short enough for a Unix socket address."""
     if os.path.isdir(_DESCRIPTORS):
-        fd = os.open(directory, disk.DIRECTORY_FLAGS)
+        fd = files.open_directory(str(directory))
         try:
             yield f"{_DESCRIPTORS}/{fd}/{name}"
         finally:

@@ -9,19 +9,19 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
-import sys
 import tempfile
 import threading
 import weakref
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, suppress
 from functools import cache
-from importlib.resources import files
+from importlib import resources
 from itertools import chain
 from typing import Any, Final, NoReturn, TypeVar
 
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.storage.journal.format.errors import journal_error
 
 K = TypeVar("K", bytes, str)
@@ -42,7 +42,7 @@ _END: Final = b"\xff" * 17  # SQLite sorts this after all text and all job IDs.
 @cache
 def _read_statements() -> dict[str, str]:
     """Read all the SQL files at once, so that no later operation can fail to open one."""
-    paths = files(__package__).joinpath("sql").iterdir()
+    paths = resources.files(__package__).joinpath("sql").iterdir()
     return {path.name.removesuffix(".sql"): path.read_text(encoding="utf-8") for path in paths}
 
 
@@ -84,8 +84,8 @@ class Projection:
             )
             stack.callback(self._connection.close)
             self._connection.executescript(self._statements["schema"])
-            # An unlinked file disappears even if the process is killed. Apple's SQLite rejects such files.
-            if path is not None and sys.platform != "darwin":
+            # An unlinked file disappears even if the process is killed.
+            if path is not None and files.CAN_UNLINK_OPEN_DATABASE:
                 _remove(path)
             self._directory = path and os.path.dirname(path)
             self._close = weakref.finalize(self, stack.pop_all().close)
