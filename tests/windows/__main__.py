@@ -1,0 +1,124 @@
+"""Install Windows Python under Wine, and run the tests on it."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import zipfile
+from pathlib import Path
+
+from django_belay.testing.postgres import find_postgres
+
+ROOT = Path(__file__).resolve().parents[2]
+VERSION = "3.12"
+CACHE = (ROOT / ".venv" / "windows").resolve()
+PYTHON, PACKAGES, PREFIX = CACHE / f"python{VERSION}", CACHE / f"packages{VERSION}", CACHE / "wine"
+
+
+def windows_path(path: Path) -> str:
+    return f"Z:{path}".replace("/", "\\")
+
+
+def run(*command: str | Path) -> None:
+    subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
+
+
+def wine(*command: str | Path, **variables: str) -> int:
+    """Run a Windows program, and return its exit code."""
+    environment = {
+        **{name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "DJANGO"))},
+        "LC_ALL": "C.UTF-8",  # The encoding of file names on Linux. Programs get code page 1252.
+        "WINEPREFIX": str(PREFIX),
+        "WINEDEBUG": "-all",
+        "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=",
+        "WINEPATH": windows_path(PYTHON / "Library" / "bin"),
+    }
+    # Start Wine's services first, or they would inherit the pipe below and keep it open.
+    null = subprocess.DEVNULL
+    subprocess.run(["wine", "winecfg", "-v", "win10"], env=environment, stdout=null, stderr=null, check=True)
+    # Under Wine, Python cannot use a Linux file as its standard output.
+    with subprocess.Popen(
+        ["wine", *command],
+        env=environment | variables,
+        stdin=null,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    ) as process:
+        while output := process.stdout.read1():
+            print(output.decode("cp1252", "replace").replace("\r", ""), end="", flush=True)
+    return process.returncode
+
+
+def install_python() -> None:
+    if not (PYTHON / "python.exe").exists():
+        run(
+            "micromamba",
+            "create",
+            "-qy",
+            "-p",
+            PYTHON,
+            "--platform=win-64",
+            "-c",
+            "conda-forge",
+            f"python={VERSION}",
+        )
+
+
+def install_packages() -> None:
+    """Install the dependencies if they changed. Unlike pip, uv can evaluate another platform's markers."""
+    requirements, constraints = ROOT / "tests/windows/requirements.txt", ROOT / "constraints.txt"
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    wanted = "\n".join([*dependencies, requirements.read_text(), constraints.read_text()])
+    stamp = PACKAGES / "installed.txt"
+    if stamp.exists() and stamp.read_text() == wanted:
+        return
+    uv = ROOT / ".venv/uv/bin/uv"
+    if not uv.exists():
+        run(sys.executable, "-m", "venv", uv.parents[1])
+        run(uv.with_name("pip"), "install", "uv")
+    target = [f"--target={PACKAGES}", "--python-platform=windows", f"--python-version={VERSION}"]
+    packages = ["-r", requirements, "-c", constraints, *dependencies]
+    run(uv, "pip", "install", "-q", "--exact", f"--python={sys.executable}", *target, *packages)
+    stamp.write_text(wanted)
+
+
+def create_environment(path: Path) -> Path:
+    """Create a virtual environment with the wheel and the cached dependencies, and return its interpreter."""
+    if wine(PYTHON / "python.exe", "-m", "venv", "--without-pip", windows_path(path)):
+        sys.exit("Could not create a virtual environment under Wine.")
+    site_packages = path / "Lib" / "site-packages"
+    (site_packages / "cached.pth").write_text(f"import site; site.addsitedir({windows_path(PACKAGES)!a})\n")
+    run(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={path}")
+    with zipfile.ZipFile(*path.glob("*.whl")) as wheel:
+        wheel.extractall(site_packages)
+    return path / "Scripts" / "python.exe"
+
+
+def main(arguments: list[str]) -> int:
+    if missing := [name for name in ("wine", "micromamba") if not shutil.which(name)]:
+        sys.exit(f"The Windows tests need {' and '.join(missing)}.")
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        install_python()
+        install_packages()
+    with tempfile.TemporaryDirectory(prefix="belay-wine-") as directory:
+        python = create_environment(Path(directory, "Zoë venv"))
+        if arguments[:1] == ["--python"]:
+            return wine(python, *arguments[1:])
+        if not any(argument.startswith("tests/") for argument in arguments):
+            arguments = ["tests/windows", *arguments]
+        # On drive Z:, a project has the same path as on Linux.
+        arguments = [f"--basetemp={windows_path(Path(directory, 'tests'))}", *arguments]
+        with find_postgres() as server:
+            variables = {"BELAY_TEST_DATABASE_URL": server.url, "BELAY_LINUX_PYTHON": sys.executable}
+            return wine(python, "-P", "-m", "pytest", *arguments, **variables)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
