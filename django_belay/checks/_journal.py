@@ -15,12 +15,14 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from django_belay import conf, steps
 from django_belay._compat.django import is_test_run
+from django_belay._platform import files, permissions
 from django_belay.conf import _default_journal
 from django_belay.db.journal_connection import auto_serve_blocker
 from django_belay.db.outbox import table
 from django_belay.db.outbox.steps import NEEDS_OUTBOX
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
 from django_belay.utils.masking import mask_secrets
 
@@ -130,8 +132,12 @@ def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessa
 
 def _check_permissions(directory: Path) -> Iterator[checks.CheckMessage]:
     """Warn if another user could replace the journal."""
-    status, user = directory.stat(), os.geteuid()
-    if status.st_mode & stat.S_IWOTH:
+    status, user = directory.stat(), files.user_id()
+    if permissions.ARE_INHERITED:
+        if not _stays_exposed(directory):
+            return
+        problem, hint = "is accessible to other users", "Give the journal a directory of its own."
+    elif status.st_mode & stat.S_IWOTH:
         problem, hint = "is world-writable", f"chmod o-w {directory}"
     elif user != ROOT and not is_trusted(status.st_uid):  # root may administer another user's journal
         problem, hint = f"is owned by user {status.st_uid}", f"chown {user} {directory}"
@@ -144,6 +150,12 @@ def _check_permissions(directory: Path) -> Iterator[checks.CheckMessage]:
     )
 
 
+def _stays_exposed(directory: Path) -> bool:
+    with suppress(OSError):  # Opening the journal reports this, and makes a dedicated directory private.
+        return permissions.exposes_files(directory) and not JournalDirectory(directory).is_dedicated()
+    return False
+
+
 def _find_directory_problem(directory: Path) -> str | None:
     """Return why the directory, or its nearest existing parent, cannot hold a journal, or ``None``."""
     existing = directory
@@ -152,5 +164,5 @@ def _find_directory_problem(directory: Path) -> str | None:
     if not existing.is_dir():
         return f"{existing} is not a directory"
     if not os.access(existing, os.W_OK | os.X_OK):
-        return f"{existing} is not writable by the current user (uid {os.geteuid()})"
+        return f"{existing} is not writable by the current user (uid {files.user_id()})"
     return None

@@ -56,7 +56,8 @@ class DatabaseTie:
         version = None
         with suppress(OSError):
             info = self._database.stat()
-            version = info.st_ino, info.st_size, info.st_ctime_ns
+            # On Windows, st_ctime is the time of creation.
+            version = info.st_ino, info.st_size, info.st_ctime_ns, info.st_mtime_ns
         checked_version, identity = self._checked
         if identity and version == checked_version:
             return identity

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from django_belay._platform import sockets
 from django_belay.exceptions import ConfigurationError, JournalError, Unavailable
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.format.manifest import Retention
@@ -138,8 +139,8 @@ def short() -> Iterator[Path]:
 def test_overlong_socket_path_suggests_runtime_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
-    monkeypatch.setattr(directory, "_MAX_ADDRESS_BYTES", 10)
+    monkeypatch.setattr(sockets, "_DESCRIPTORS", "/nowhere")
+    monkeypatch.setattr(sockets, "_MAX_ADDRESS_BYTES", 10)
     with pytest.raises(Unavailable, match="XDG_RUNTIME_DIR"):
         JournalDirectory(tmp_path).listen()
 
@@ -150,7 +151,7 @@ def test_socket_works_in_deeply_nested_directory(
 ) -> None:
     journal_dir = JournalDirectory(tmp_path.joinpath(*["a-directory-with-a-long-name"] * 6))
     if by == "path":
-        monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
+        monkeypatch.setattr(sockets, "_DESCRIPTORS", "/nowhere")
         monkeypatch.setenv("XDG_RUNTIME_DIR", str(journal_dir.directory))  # Also too long, so it is skipped.
         monkeypatch.setattr(tempfile, "tempdir", str(short))
     with journal_dir.listen() as listener:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
+from django_belay._platform import sockets
 from django_belay.exceptions import StorageError, Unavailable
 
 from .connector import UNRESPONSIVE, Connector
@@ -18,7 +19,6 @@ from .errors import decode_error
 from .frames import REQUEST_BYTES, RESPONSE_BYTES, BadFrame, FrameReader, TooMuch, encode_frame
 from .handshake import ConnectionRejected, Role, WriteSettings, build_hello, parse_welcome
 from .operations import Operation
-from .peer_credentials import get_peer_pid
 
 #: Takes a timeout in seconds and returns a connected socket, or raises ``Unavailable``.
 Connect: TypeAlias = Callable[[float], socket.socket]
@@ -56,6 +56,7 @@ class Connection:
         self._process_id = os.getpid()
         self._reader = FrameReader(RESPONSE_BYTES)
         try:
+            self._finish_connect(timeout_s)
             # The owner may already have sent a rejection and disconnected. Go on to read the reason.
             with contextlib.suppress(ConnectionLost):
                 self.send(
@@ -66,6 +67,14 @@ class Connection:
         except BaseException:
             connection.close()
             raise
+
+    def _finish_connect(self, timeout_s: float) -> None:
+        try:
+            sockets.finish_connect(self._socket, timeout_s)
+        except TimeoutError:
+            raise
+        except OSError as error:
+            raise ConnectionLost(str(error)) from error
 
     def send(self, data: bytes, *, timeout_s: float) -> None:
         """Send ``data`` within the timeout, or raise :class:`ConnectionLost`."""
@@ -281,7 +290,7 @@ class SessionPool:
             StorageError: The directory now contains a different store.
         """
         connected = self._connect(max(deadline - time.monotonic(), 0.001))
-        self._owner_pid = get_peer_pid(connected)
+        self._owner_pid = sockets.get_peer_pid(connected)
         try:
             connection = Connection(
                 connected,

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Callable
 from subprocess import Popen
 from typing import Final, TypeAlias
 
+from django_belay._platform import permissions
 from django_belay.exceptions import Unavailable
 from django_belay.utils.log import get_logger
 
@@ -173,7 +173,7 @@ class Connector:
         if isinstance(connect_error, PermissionError):
             return Unavailable(
                 f"Permission to connect to the journal at {directory} was denied, and this process runs as user "
-                f"{os.geteuid()}. Run it as the user that {self.journal_dir.run} belongs to, and check that "
+                f"{permissions.describe_user()}. Run it as the user that {self.journal_dir.run} belongs to, and check that "
                 "this directory has mode 0700."
             )
         if not isinstance(connect_error, NOT_LISTENING):

@@ -3,6 +3,7 @@
 ====================== =====================================================================
 ``store/``             The Store-v2 root, which must not contain any other files
 ``run/owner.sock``     The journal owner's socket
+``run/owner.port``     On Windows, the owner's port and secrets instead
 ``run/owner.json``     The progress of an owner that is still starting
 ``run/owner.log``      The output of owners that were started on demand
 ``run/ids``            An upper bound on the job IDs allocated so far
@@ -17,22 +18,18 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import shutil
-import socket as sockets
 import stat
-import sys
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatch
-from hashlib import sha256
 from pathlib import Path
+from socket import socket as Socket  # noqa: N812 - a property is named socket
 from typing import Any, Final
 
-from django_belay._platform import files
+from django_belay._platform import files, permissions, sockets
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from django_belay.storage.journal.files import disk, forked, layout
 from django_belay.storage.journal.files.creation import create_store
@@ -41,16 +38,12 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
 from django_belay.storage.journal.store.ids import IDS_PER_S
 
-from .peer_credentials import ROOT, get_peer_pid, get_peer_uid, is_trusted
+from .peer_credentials import ROOT, is_trusted
 
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
 #: The errors of :meth:`JournalDirectory.connect` when no process is listening.
 NOT_LISTENING: Final = (FileNotFoundError, ConnectionRefusedError, NotADirectoryError)
-# sun_path holds 108 bytes on Linux and 104 elsewhere, including the terminating NUL.
-_MAX_ADDRESS_BYTES: Final = 107 if sys.platform.startswith("linux") else 103
-_BACKLOG: Final = 512
-_DESCRIPTORS: Final = "/proc/self/fd"
 _TEMP_SUFFIX: Final = ".new"
 _STATUS_FILE: Final = "owner.json"
 _STATUS_LOCK: Final = "owner.lock"
@@ -86,7 +79,7 @@ class JournalDirectory:
 
     @property
     def socket(self) -> Path:
-        return self.run / "owner.sock"
+        return self.run / f"owner{sockets.SUFFIX}"
 
     @property
     def log(self) -> Path:
@@ -140,18 +133,29 @@ class JournalDirectory:
             ) from error
         for path in (self.run, self.store):
             self._check_ownership(path)
-        if stat.S_IMODE(self.run.stat().st_mode) != 0o700:
-            self.run.chmod(0o700)
+        self._make_private()
         with contextlib.suppress(OSError):  # The journal must open on a full disk.
             if not os.path.lexists(self.directory / ".gitignore"):
                 self._write_lines(".gitignore", self._ignore_patterns())
 
-    def _ignore_patterns(self) -> list[str]:
-        """Return patterns for the whole directory, or only for the journal's files if it has others."""
+    def _make_private(self) -> None:
+        try:
+            if permissions.ARE_INHERITED and self.is_dedicated():
+                permissions.make_private(self.directory)
+            permissions.make_private(self.run)
+        except PermissionError as error:
+            raise ConfigurationError(
+                f"Could not keep other users out of the journal directory {self.directory}: {error.strerror}. "
+                "Use a directory of your own, on a local file system that supports permissions."
+            ) from error
+
+    def is_dedicated(self) -> bool:
+        """Return whether the directory is used for nothing but the journal."""
         is_own = (any(fnmatch(name, own) for own in _OWN_FILES) for name in os.listdir(self.directory))
-        return (
-            ["*"] if self.directory.suffix == ".belay" or all(is_own) else [f"/{own}" for own in _OWN_FILES]
-        )
+        return self.directory.suffix == ".belay" or all(is_own)
+
+    def _ignore_patterns(self) -> list[str]:
+        return ["*"] if self.is_dedicated() else [f"/{own}" for own in _OWN_FILES]
 
     def read_database_identity(self) -> frozenset[str]:
         """Return the identity of the journal's database, which is empty if none is recorded."""
@@ -171,7 +175,7 @@ class JournalDirectory:
         temp_path = self.run / f"{name}.{os.urandom(8).hex()}"
         try:
             disk.write_file(temp_path, "".join(f"{line}\n" for line in lines))
-            temp_path.replace(self.directory / name)
+            files.replace(temp_path, self.directory / name)
         finally:
             temp_path.unlink(missing_ok=True)
 
@@ -197,7 +201,7 @@ class JournalDirectory:
         check_store_path(str(self.store), durability, validated=validated_filesystem)
         self.prepare()
         with contextlib.closing(_Lock(self.run / "make.lock")) as lock:
-            fcntl.flock(lock.fd, fcntl.LOCK_EX)
+            files.lock(lock.fd)
             if self.store.exists():
                 return False
             for leftover in self.directory.glob(f"store.*{_TEMP_SUFFIX}"):
@@ -237,82 +241,51 @@ class JournalDirectory:
             return
         except PermissionError as error:
             raise ConfigurationError(
-                f"User {os.geteuid()} does not have permission to access {path}. Run this process as the "
+                f"User {permissions.describe_user()} does not have permission to access {path}. Run this process as the "
                 "user that the journal belongs to, or configure a different directory."
             ) from error
         if not stat.S_ISDIR(info.st_mode):
             raise ConfigurationError(
                 f"{path} is not a directory. Move it so that the journal can create a directory there."
             )
-        if os.geteuid() not in (info.st_uid, ROOT):  # What root creates belongs to the journal's user.
+        if files.user_id() not in (info.st_uid, ROOT):  # What root creates belongs to the journal's user.
             raise ConfigurationError(
-                f"{path} belongs to user {info.st_uid}, but this process runs as user {os.geteuid()}. Run it "
+                f"{path} belongs to user {info.st_uid}, but this process runs as user {files.user_id()}. Run it "
                 f"as user {info.st_uid} to avoid creating files that the directory's owner cannot read."
             )
 
-    def listen(self) -> sockets.socket:
+    def listen(self) -> Socket:
         """Return a socket listening at :attr:`socket` with mode 0600, replacing any existing socket file.
 
         The caller must hold the store's lock, which guarantees that the previous owner has stopped.
         """
         self.prepare()
-        for pattern in ("owner.*.sock", "owner.*.json"):
-            for leftover in self.run.glob(pattern):
-                leftover.unlink(missing_ok=True)
-        temp_path = self._private_socket()
-        listener = sockets.socket(sockets.AF_UNIX, sockets.SOCK_STREAM)
-        try:
-            with _address(self.run, temp_path.name) as address:
-                listener.bind(address)
-            temp_path.chmod(0o600)
-            disk.inherit_user(temp_path)
-            listener.listen(_BACKLOG)
-            self.restore_socket()
-        except BaseException:
-            listener.close()
-            temp_path.unlink(missing_ok=True)
-            raise
-        return listener
+        for leftover in self.run.glob("owner.*.json"):
+            leftover.unlink(missing_ok=True)
+        return sockets.listen(self.socket, disk.inherit_user)
 
     def restore_socket(self) -> None:
-        """Hard-link :attr:`socket` to the private socket path that this process listens on.
-
-        Raises:
-            OSError: The private path was deleted too, so clients can no longer reach this owner.
-        """
-        temp_path = self._private_socket().with_suffix(".link.sock")
-        os.link(self._private_socket(), temp_path)
-        temp_path.replace(self.socket)
+        """Recreate :attr:`socket`. Raise ``OSError`` if clients can no longer reach this owner."""
+        sockets.restore(self.socket)
 
     def is_reachable(self) -> bool:
         """Return whether :attr:`socket` is the socket that this process listens on."""
-        try:
-            return self.socket.lstat().st_ino == self._private_socket().lstat().st_ino
-        except FileNotFoundError:
-            return False
+        return sockets.is_reachable(self.socket)
 
     def remove_socket(self) -> None:
         """Remove this process's socket files, leaving another owner's socket in place."""
-        if self.is_reachable():
-            self.socket.unlink(missing_ok=True)
-        self._private_socket().unlink(missing_ok=True)
+        sockets.remove(self.socket)
 
-    def _private_socket(self) -> Path:
-        return self.run / f"owner.{os.getpid()}.sock"
-
-    def connect(self, timeout_s: float) -> sockets.socket:
-        """Return a socket connected to the journal owner.
+    def connect(self, timeout_s: float) -> Socket:
+        """Return a connection to the journal owner, to be completed by ``sockets.finish_connect()``.
 
         Raises:
             OSError: No process is listening (``FileNotFoundError``, ``ConnectionRefusedError``), or the owner
                 isn't accepting more connections (``TimeoutError``, ``BlockingIOError``).
             Unavailable: The listening process belongs to another user, who must not receive job inputs.
         """
-        connection = sockets.socket(sockets.AF_UNIX, sockets.SOCK_STREAM)
+        connection = sockets.connect(self.socket, max(timeout_s, 0.001))
         try:
-            connection.settimeout(max(timeout_s, 0.001))
-            with _address(self.run, self.socket.name) as address:
-                connection.connect(address)
             self._check_listener(connection)
             connection.settimeout(None)
         except BaseException:
@@ -320,15 +293,15 @@ class JournalDirectory:
             raise
         return connection
 
-    def _check_listener(self, connection: sockets.socket) -> None:
-        uid = get_peer_uid(connection)
+    def _check_listener(self, connection: Socket) -> None:
+        uid = sockets.get_peer_uid(connection)
         if is_trusted(uid):
             return
-        if os.geteuid() == ROOT and self.store.exists() and self.store.lstat().st_uid == uid:
+        if files.is_root() and self.store.exists() and self.store.lstat().st_uid == uid:
             return  # Root may administer the journal of a service account.
         raise Unavailable(
             f"The process listening on {self.socket} belongs to user {uid}, but this process runs as user "
-            f"{os.geteuid()}. Either run this process as user {uid}, or revoke "
+            f"{files.user_id()}. Either run this process as user {uid}, or revoke "
             f"other users' write access to {self.directory} and remove {self.run}."
         )
 
@@ -345,7 +318,7 @@ class JournalDirectory:
     def find_owner(self) -> int | None:
         """Return the journal owner's process ID, or ``None`` if no owner accepts a connection."""
         with contextlib.suppress(OSError), self.connect(5.0) as connection:
-            return get_peer_pid(connection)
+            return sockets.get_peer_pid(connection)
         return None
 
     def is_locked(self) -> bool:
@@ -379,12 +352,12 @@ class JournalDirectory:
         if not path.exists():
             self.prepare()
         with disk.wrap_os_errors(str(path)), contextlib.closing(_Lock(path)) as file:
-            fcntl.flock(file.fd, fcntl.LOCK_EX)
+            files.lock(file.fd)
             last = os.read(file.fd, 16)
             ahead = IDS_PER_S + int.from_bytes(os.urandom(4)) % IDS_PER_S
             first = max(lowest, int(last) + 1) if last.isdigit() else lowest + ahead
             # The width is fixed, so a kill leaves the old or the new value.
-            os.pwrite(file.fd, b"%016d\n" % (first + count - 1), 0)
+            files.pwrite(file.fd, b"%016d\n" % (first + count - 1), 0)
         return first
 
     def read_startup_status(self) -> dict[str, Any] | None:
@@ -400,7 +373,7 @@ class JournalDirectory:
     def open_log(self) -> int:
         """Rotate the owner's log if it's too large, and return a file descriptor that appends to it."""
         self.prepare()
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # Windows cannot rename an open file.
             if self.log.stat().st_size > LOG_BYTES:
                 self.log.replace(self.log.with_name("owner.log.1"))
         return disk.open_or_create(self.log, os.O_WRONLY | os.O_APPEND)
@@ -432,15 +405,16 @@ class StartupStatus:
         status = {"pid": os.getpid(), "doing": activity, **details}
         temp_path = self._run / f"owner.{os.getpid()}.json"
         disk.write_file(temp_path, json.dumps(status))
-        temp_path.replace(self._run / _STATUS_FILE)
+        files.replace(temp_path, self._run / _STATUS_FILE)
         if self._lock is None:
             self._lock = _Lock(self._run / _STATUS_LOCK)
-            fcntl.flock(self._lock.fd, fcntl.LOCK_EX)
+            files.lock(self._lock.fd)
 
     def clear(self) -> None:
         """Remove the status. Safe to call more than once."""
         if self._lock is not None:
-            (self._run / _STATUS_FILE).unlink(missing_ok=True)
+            with contextlib.suppress(PermissionError):  # On Windows, while a client is reading it.
+                (self._run / _STATUS_FILE).unlink(missing_ok=True)
             self._lock.close()
             self._lock = None
 
@@ -455,7 +429,7 @@ class _Lock:
     def try_acquire(self) -> bool:
         """Try to acquire the lock without blocking, and return whether it was acquired."""
         try:
-            fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            files.lock(self.fd, wait=False)
         except BlockingIOError:
             return False
         return True
@@ -468,64 +442,13 @@ class _Lock:
 def _is_held(path: Path) -> bool:
     """Return whether a process holds an exclusive lock on this file."""
     try:
-        lock = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        lock = os.open(path, os.O_RDONLY | files.OPEN_FLAGS)
     except OSError:
         return False
     try:
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        files.lock(lock, shared=True, wait=False)
     except OSError:
         return True
     finally:
         os.close(lock)
     return False
-
-
-@contextlib.contextmanager
-def _address(directory: Path, name: str) -> Iterator[str]:
-    """Yield a path to ``directory / name`` that is short enough for a Unix socket address."""
-    if os.path.isdir(_DESCRIPTORS):
-        fd = files.open_directory(str(directory))
-        try:
-            yield f"{_DESCRIPTORS}/{fd}/{name}"
-        finally:
-            os.close(fd)
-    elif _is_short_enough(directory / name):
-        yield str(directory / name)
-    else:
-        yield str(_short_link(directory, name) / name)
-
-
-def _is_short_enough(path: Path) -> bool:
-    return len(os.fsencode(path)) <= _MAX_ADDRESS_BYTES
-
-
-def _short_link(directory: Path, name: str) -> Path:
-    """Return a short symbolic link to ``directory``. Different processes may use different links."""
-    user_folder, link = f"belay-{os.geteuid()}", sha256(os.fsencode(directory)).hexdigest()[:16]
-    candidates = [
-        Path(root) / user_folder for root in (os.environ.get("XDG_RUNTIME_DIR"), *_temp_directories()) if root
-    ]
-    for folder in candidates:
-        if _is_short_enough(folder / link / name) and folder.parent.is_dir():
-            return _link(directory, folder, link)
-    raise Unavailable(
-        f"The socket path {directory / name} is too long, even through a link in {candidates[-1].parent}. "
-        "Use a shorter journal path, or set XDG_RUNTIME_DIR to a directory with a short path."
-    )
-
-
-def _temp_directories() -> tuple[str, str]:
-    return tempfile.gettempdir(), "/tmp"  # noqa: S108 - the folder's owner and mode are checked
-
-
-def _link(directory: Path, folder: Path, name: str) -> Path:
-    folder.mkdir(mode=0o700, exist_ok=True)
-    info = folder.lstat()
-    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or stat.S_IMODE(info.st_mode) & 0o077:
-        raise Unavailable(
-            f"{folder} must be a directory owned by the current user with mode 0700. Remove it."
-        )
-    link = folder / name
-    with contextlib.suppress(FileExistsError):
-        link.symlink_to(directory)
-    return link

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 import socket
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
+from django_belay._platform import sockets
 from django_belay._version import __version__
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.store.memory import Profile
 
-from .peer_credentials import get_peer_uid, is_trusted
+from .peer_credentials import is_trusted
 
 #: Changing this would reject every released process. To extend the format, add an operation, or append an
 #: optional field after the "+" in ``store/layouts.py``.
@@ -24,6 +24,8 @@ Role = Literal["calls", "hints"]
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
 #: File descriptors reserved for segments, the inspection index and compaction.
 _SPARE_FILES: Final = 64
+#: Connections reserved for clients that have yet to send their handshake.
+_SPARE_CONNECTIONS: Final = 64
 _EFFECTS: Final = {
     "write": "confirms writes before they are synced to disk",
     "belay": "writes records that other Store-v2 readers reject",
@@ -137,17 +139,26 @@ def _describe_mismatch(option: str, required: str, provided: str) -> str:
 
 def check_file_limit(connection: socket.socket) -> None:
     """Raise ``ConnectionRejected`` if the connection would leave too few file descriptors for the store."""
-    max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if max_files != resource.RLIM_INFINITY and connection.fileno() >= max_files - _SPARE_FILES:
+    max_files = sockets.get_descriptor_limit()
+    if max_files is not None and connection.fileno() >= max_files - _SPARE_FILES:
         raise ConnectionRejected(
             f"too many connections. The journal owner (process {os.getpid()}) is limited to {max_files:,} open "
             "files. Raise the limit with 'ulimit -n', or use the journal from fewer processes and threads."
         )
 
 
+def check_client_limit(clients: int) -> None:
+    """Raise ``ConnectionRejected`` if the server cannot watch another client."""
+    if clients >= sockets.MAX_CONNECTIONS - _SPARE_CONNECTIONS:
+        raise ConnectionRejected(
+            f"too many connections. The journal owner (process {os.getpid()}) is limited to {clients:,} on this "
+            "platform. Use the journal from fewer processes and threads."
+        )
+
+
 def check_user(connection: socket.socket, store_user: int) -> None:
     """Raise ``ConnectionRejected`` unless the client runs as the current user, the store's user or root."""
-    uid = get_peer_uid(connection)
+    uid = sockets.get_peer_uid(connection)
     if not is_trusted(uid) and uid != store_user:
         raise ConnectionRejected(
             f"user {uid} is not allowed to use a journal that belongs to user {store_user}. "

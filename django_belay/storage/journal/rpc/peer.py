@@ -7,6 +7,8 @@ import time
 from collections import deque
 from typing import Any, Final
 
+from django_belay._platform import sockets
+
 from .frames import REQUEST_BYTES, FrameReader
 from .handshake import Hello
 
@@ -47,6 +49,8 @@ class Peer:
             OSError: The connection failed.
         """
         try:
+            if self.hello is None and not sockets.finish_accept(self.connection):
+                return True
             data = self.connection.recv(_READ_BYTES)
         except (BlockingIOError, InterruptedError):
             return True

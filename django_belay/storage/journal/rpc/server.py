@@ -16,6 +16,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
+from django_belay._platform import sockets
 from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
 from django_belay.storage.journal.store.store import JournalStore
@@ -28,6 +29,7 @@ from .handshake import (
     ConnectionRejected,
     WriteSettings,
     build_welcome,
+    check_client_limit,
     check_file_limit,
     check_user,
     check_write_settings,
@@ -54,7 +56,7 @@ class _PendingResponse:
 
 
 class Server:
-    """Serves one store on a listening Unix socket.
+    """Serves one store on a listening socket.
 
     Args:
         listener: The listening socket, which the server closes when it stops.
@@ -73,7 +75,7 @@ class Server:
         )
         self._selector = selectors.DefaultSelector()
         self._wake_writer, self._wake_reader = socket.socketpair()
-        self._peers: set[Peer] = set()
+        self._peers: dict[Peer, None] = {}  # Oldest first.
         self._pending: deque[_PendingResponse] = deque()
         self._notifications: deque[list[Notification]] = deque()
         #: The number of connections that have completed the handshake.
@@ -175,8 +177,10 @@ class Server:
                 "open files with 'ulimit -n'.", self._store.journal.path, error,
             )  # fmt: skip
             return
+        if len(self._peers) >= sockets.MAX_CONNECTIONS:  # Silent connections must not keep clients out.
+            self._disconnect(next(peer for peer in self._peers if peer.hello is None))
         peer = Peer(connection)
-        self._peers.add(peer)
+        self._peers[peer] = None
         self._selector.register(connection, selectors.EVENT_READ, peer)
         try:
             check_user(connection, os.fstat(self._store.journal.ownership.root.fd).st_uid)
@@ -221,6 +225,7 @@ class Server:
             if other.hello is not None and other.hello.client == hello.client:
                 self._disconnect(other)  # The client reconnected before its disconnect was detected.
                 break
+        check_client_limit(self.clients)
         peer.complete_handshake(hello)
         self.clients += 1
         self._send(peer, self._welcome)
@@ -300,7 +305,7 @@ class Server:
             return
         self._selector.unregister(peer.connection)
         peer.close()
-        self._peers.discard(peer)
+        del self._peers[peer]
         if peer.hello is not None:
             self.clients -= 1
             self._idle_since = time.monotonic()
