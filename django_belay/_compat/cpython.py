@@ -53,15 +53,6 @@ def discard_sent_exception(thread_id: int) -> None:
         pass
 
 
-def read_environment() -> dict[str, str]:
-    """Return the environment that programs inherit. ``os.environ`` misses ``os.putenv()`` and native code."""
-    pointers: Any = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
-    # This runs no bytecode, so no other Python thread can change the array in the meantime.
-    entries = list(iter(iter(pointers).__next__, None)) if pointers else []
-    pairs = (os.fsdecode(entry).partition("=") for entry in entries)
-    return {name: value for name, equals, value in pairs if name and equals}
-
-
 def patch_program_starters(*, popen_init: Any, process_start: Any, system: Any) -> None:
     """Replace the functions through which a job starts a program."""
     system.__module__ = "os"  # Where pickle finds it.

@@ -6,8 +6,8 @@
 import sys
 
 if sys.platform == "win32":
-    from django_belay._platform.windows import files, permissions, processes, sockets
+    from django_belay._platform.windows import channels, files, permissions, processes, sockets
 else:
-    from django_belay._platform.posix import files, permissions, processes, sockets
+    from django_belay._platform.posix import channels, files, permissions, processes, sockets
 
-__all__ = ["files", "permissions", "processes", "sockets"]
+__all__ = ["channels", "files", "permissions", "processes", "sockets"]

@@ -76,6 +76,8 @@ class _ProcessName:
 
 
 def _directory() -> Path | None:
+    if not processes.CAN_FORK:  # Jobs have no processes of their own, so the library's names will do.
+        return None
     path = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
     return Path(path).absolute() if path and os.access(path, os.W_OK) else None
 

@@ -36,6 +36,8 @@ from typing import Any, Final
 
 import orjson
 
+from django_belay._platform import channels
+
 Message = dict[str, Any]
 
 #: Slots that are inherited under this name count only toward the concurrency of the process.
@@ -65,12 +67,6 @@ def split_frames(buffer: bytearray) -> list[bytearray]:
     return frames
 
 
-def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
-    """Set the kernel's timeout for either sending or receiving. Zero means none."""
-    whole, part = divmod(seconds, 1.0)
-    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(whole), int(part * 1_000_000)))
-
-
 def _encode(message: Message) -> bytes:
     return frame(orjson.dumps(message))
 
@@ -91,7 +87,7 @@ class Channel:
 
     def set_send_timeout(self, seconds: float) -> None:
         """Set how long a send may block before the channel is treated as closed."""
-        set_timeout(self.sock, socket.SO_SNDTIMEO, seconds)
+        channels.set_timeout(self.sock, socket.SO_SNDTIMEO, seconds)
 
     def fileno(self) -> int:
         return self.sock.fileno()
@@ -107,7 +103,7 @@ class Channel:
         if not self._send_lock.acquire(timeout=_LOCK_TIMEOUT_S):
             return False
         try:
-            sent = self.sock.send(data, socket.MSG_DONTWAIT)
+            sent = channels.send_now(self.sock, data)
             if sent < len(data):
                 self._send(data[sent:])
             return True

@@ -7,7 +7,6 @@ import inspect
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import traceback
@@ -17,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from django_belay._platform import processes
+from django_belay._platform import channels, processes
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
@@ -91,7 +90,7 @@ class Process(Protocol):
     def kill(self) -> None: ...
 
 
-class MarkedProcess(subprocess.Popen[bytes]):
+class MarkedProcess(processes.Popen):
     """A ``Process`` that is a new interpreter."""
 
     marker: str
@@ -100,7 +99,7 @@ class MarkedProcess(subprocess.Popen[bytes]):
 def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
     """Start Python with ``arguments`` and a socket descriptor. Return the process and a channel to it."""
     open_standard_files()
-    parent_socket, child_socket = socket.socketpair()
+    parent_socket, child_socket = channels.create_pair()
     marker = new_marker()
     with child_socket:
         process = MarkedProcess(

@@ -20,6 +20,7 @@ from multiprocessing.process import BaseProcess
 from typing import TYPE_CHECKING, Any, cast
 
 from django_belay._compat import cpython
+from django_belay._platform import processes
 from django_belay.engine.run import Resource, Run, active_run
 
 if TYPE_CHECKING:  # Imported on first use to save memory, because most jobs start no programs.
@@ -86,13 +87,13 @@ class Programs(Resource):
         self._to_stop = _find(self.marker, [*self._started, *self._to_stop])
 
     def stop(self) -> None:
-        processes = self._to_stop
-        _kill(processes, signal.SIGTERM)
+        found = self._to_stop
+        _kill(found, signal.SIGTERM)
         deadline = time.monotonic() + TERMINATE_S
         # Poll rather than wait, because the job's own code collects the exit statuses.
-        while any(map(is_running, processes)) and time.monotonic() < deadline:
+        while any(map(is_running, found)) and time.monotonic() < deadline:
             time.sleep(0.01)
-        _kill(processes)
+        _kill(found)
 
     def revoke(self) -> None:
         # Jobs may share a ProcessPoolExecutor, which this breaks. The worker process is about to be replaced.
@@ -107,7 +108,7 @@ def track_programs() -> None:
     def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
         programs = _current_programs()
         if programs and len(args) <= _ENV_POSITION and kwargs.get("env") is None:
-            inherited = cpython.read_environment()
+            inherited = processes.read_environment()
             # Popen searches the PATH of env if there is one, and otherwise that of os.environ.
             if inherited.get("PATH") == os.environ.get("PATH"):
                 kwargs["env"] = {**inherited, MARKER_VARIABLE: programs.marker}
@@ -136,7 +137,7 @@ def track_programs() -> None:
         except OSError:  # os.system() reports this in its result.
             return os_system(command)
         with shell:
-            return os.waitpid(shell.pid, 0)[1]
+            return processes.wait_for_status(shell)
 
     cpython.patch_program_starters(popen_init=init, process_start=start, system=system)
 
@@ -158,23 +159,20 @@ def _find(marker: str, known: Iterable[psutil.Process] = ()) -> set[psutil.Proce
     """Return the marked and the known processes of this session, with their descendants."""
     import psutil
 
-    processes = set(filter(is_running, known))
+    found = set(filter(is_running, known))
     for pid in filter(_may_stop, psutil.pids()):
         with suppress(psutil.Error, OSError):
             process = psutil.Process(pid)
             if process.environ().get(MARKER_VARIABLE, "").startswith(marker):
-                processes.add(process)
-    for process in list(processes):
+                found.add(process)
+    for process in list(found):
         with suppress(psutil.Error):
-            processes.update(process.children(recursive=True))
-    return {process for process in processes if _may_stop(process.pid)}
+            found.update(process.children(recursive=True))
+    return {process for process in found if _may_stop(process.pid)}
 
 
 def _may_stop(pid: int) -> bool:
-    try:
-        return pid != os.getpid() and os.getsid(pid) == os.getsid(0)
-    except OSError:
-        return False
+    return pid != os.getpid() and processes.is_in_session(pid)
 
 
 def is_running(process: psutil.Process) -> bool:
@@ -186,9 +184,12 @@ def is_running(process: psutil.Process) -> bool:
         return False
 
 
-def _kill(processes: Iterable[psutil.Process], number: int | None = None) -> None:
+def _kill(found: Iterable[psutil.Process], number: int | None = None) -> None:
     import psutil
 
-    for process in processes:
+    for process in found:
         with suppress(psutil.Error):
-            process.send_signal(number or signal.SIGKILL)
+            if number:
+                process.send_signal(number)
+            else:
+                process.kill()

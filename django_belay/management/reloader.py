@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from django_belay._platform import processes
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, OrphanReaper, child_environment
 
 SCAN_S = 0.5
@@ -24,7 +25,7 @@ RESEND_S = 2.0
 #: Runs a management command in the current project.
 MANAGE = (sys.executable, "-P", "-m", "django_belay.management")
 
-Process = subprocess.Popen[bytes]
+Process = processes.Popen
 
 
 @dataclass(slots=True)
@@ -50,7 +51,8 @@ class Reloader:
     def run(self) -> int:
         """Return the exit code once every process has stopped."""
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+            processes.on_terminate(self._forward)
+            for number in (signal.SIGINT, *processes.PAUSE_SIGNALS):
                 signal.signal(number, self._forward)
         try:
             code = self._watch()
@@ -103,17 +105,12 @@ class Reloader:
         if service.process:
             service.process.terminate()  # A worker finishes its jobs while its replacement starts.
         service.is_outdated = False
-        service.process = process = subprocess.Popen(  # noqa: S603 - our own interpreter
+        service.process = process = Process(
             service.command,
             stdin=None if service.is_server else subprocess.DEVNULL,
             env={**child_environment(), IDLE_EXIT_VARIABLE: "2"},
         )
-        # The pipe closes if this process is killed, and the watchdog then stops the service.
-        self._watchdogs[process] = subprocess.Popen(  # noqa: S603
-            ["/bin/sh", "-c", 'read -r _; kill "$0" 2>/dev/null', str(process.pid)],
-            stdin=subprocess.PIPE,
-            start_new_session=True,
-        )
+        self._watchdogs[process] = processes.start_watchdog(process)
         if self._is_stopping:  # The signal arrived while the process was starting.
             process.terminate()
 
@@ -125,7 +122,7 @@ class Reloader:
         self._orphans.reap(keep=(process.pid for pair in self._watchdogs.items() for process in pair))
 
     def _forward(self, number: int, _frame: object = None) -> None:
-        if number in (signal.SIGINT, signal.SIGTERM):
+        if number not in processes.PAUSE_SIGNALS:
             self._is_stopping = True
             for process in self._watchdogs:
                 process.terminate()

@@ -26,6 +26,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from django_belay._compat.django import finish_setup, get_all_settings
+from django_belay._platform import processes
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
 from django_belay.exceptions import ConfigurationError
@@ -64,7 +65,7 @@ def _restart_through_program() -> None:
     """Start again by running the parent's program. Return if that has been tried or is impossible."""
     if program.file and not program.is_repeated:
         program.is_repeated = True
-        os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
+        processes.restart(child_environment())  # Django cannot be set up twice.
 
 
 def describe_project() -> dict[str, Any]:

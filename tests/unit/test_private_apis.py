@@ -36,6 +36,7 @@ UNDOCUMENTED = {
     "routers", "run_on_commit", "savepoint_ids", "savepoint_state", "loggerDict", "pythonapi",
 }  # fmt: skip
 EXEMPT = {
+    "_base_executable": "has no public equivalent, and the platform layer is below _compat",
     "_boundary_": "has no public equivalent, and the contract layer cannot import asyncio through _compat",
     "_changelist_filters": "a query parameter of the admin",
     "_create_task_sender": "Celery's",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import math
 import os
-import select
 import threading
 import time
 from bisect import bisect
@@ -24,7 +23,7 @@ import psycopg
 from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
-from django_belay._platform import processes
+from django_belay._platform import channels, processes
 from django_belay.db.job_connections.budget import Budget, find_room
 from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.capacity import Limit, read_limits
@@ -255,7 +254,7 @@ def read_result(connection: psycopg.Connection[Any]) -> bool:
         pgconn.consume_input()
         while True:
             while pgconn.is_busy():
-                if not _wait_readable(pgconn.socket):
+                if not channels.wait_readable(pgconn.socket, RESET_TIMEOUT_S):
                     return False
                 pgconn.consume_input()
             if (result := pgconn.get_result()) is None:
@@ -275,12 +274,6 @@ def read_result(connection: psycopg.Connection[Any]) -> bool:
 def _reset_query(time_zone: str) -> bytes:
     # Setting Django's time zone here saves it a round trip for each job.
     return _RESET.format(watch_client=_WATCH_CLIENT, time_zone=time_zone or sql.DEFAULT).as_bytes(None)
-
-
-def _wait_readable(socket: int) -> bool:
-    poller = select.poll()
-    poller.register(socket, select.POLLIN)
-    return bool(poller.poll(RESET_TIMEOUT_S * 1000))
 
 
 def _client_state(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:

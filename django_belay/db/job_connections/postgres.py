@@ -112,7 +112,7 @@ class PostgresBinding(Binding):
                 django_pool.resize(django_pool.min_size, django_pool.max_size + 1)
             self._release_budget()
             # Closing the connection would free memory that the blocked thread may be using.
-            with socket.socket(fileno=os.dup(driver_connection.fileno())) as duplicate:
+            with socket.socket(fileno=socket.dup(driver_connection.fileno())) as duplicate:
                 duplicate.shutdown(socket.SHUT_RDWR)
 
     def _connect(self) -> None:

@@ -13,6 +13,8 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
 
+from django_belay._platform import processes
+
 # The ID of a job's process, and that of the server process that it has connected to.
 _REPORT = struct.Struct("!qq")
 
@@ -22,8 +24,9 @@ class Reports:
 
     def __init__(self) -> None:
         self._reader, self._writer = os.pipe()
-        os.set_blocking(self._reader, False)
-        os.set_blocking(self._writer, False)
+        if processes.CAN_FORK:  # Otherwise the pipe is unused, and may not support this.
+            os.set_blocking(self._reader, False)
+            os.set_blocking(self._writer, False)
 
     def share(self, sock: socket.socket) -> None:
         """Send the pipe to the ``Reporter`` of a new process."""

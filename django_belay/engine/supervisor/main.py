@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from django_belay._platform import processes
 from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
 from django_belay.engine.ipc import ChannelClosed, Message
@@ -539,11 +540,10 @@ class Supervisor:
     def _install_signals(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             return
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-        for name, is_paused in (("SIGUSR1", True), ("SIGUSR2", False)):
-            if hasattr(signal, name):  # Windows has neither signal.
-                signal.signal(getattr(signal, name), partial(self._on_pause_signal, is_paused))
+        processes.on_terminate(self._on_signal)
+        signal.signal(signal.SIGINT, self._on_signal)
+        for number, is_paused in processes.PAUSE_SIGNALS.items():
+            signal.signal(number, partial(self._on_pause_signal, is_paused))
 
     def _on_pause_signal(self, is_paused: bool, _number: int, _frame: FrameType | None) -> None:
         # A signal handler must not take locks, so the main loop notifies the worker processes.

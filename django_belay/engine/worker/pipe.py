@@ -7,7 +7,8 @@ import socket
 from collections import deque
 from typing import Any
 
-from django_belay.engine.ipc import READ_BYTES, frame, set_timeout, split_frames
+from django_belay._platform import channels
+from django_belay.engine.ipc import READ_BYTES, frame, split_frames
 
 
 class Pipe:
@@ -20,7 +21,7 @@ class Pipe:
     def __init__(self, sock: socket.socket, *, wait_s: float = 0.0) -> None:
         sock.setblocking(True)
         sock.set_inheritable(False)
-        set_timeout(sock, socket.SO_RCVTIMEO, wait_s)
+        channels.set_timeout(sock, socket.SO_RCVTIMEO, wait_s)
         self._socket = sock
         self._buffer = bytearray()
         self._messages: deque[bytearray] = deque()

@@ -6,7 +6,6 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from django_belay._compat.django import get_manage_command
-from django_belay.management.commands.belay_worker import require_posix
 from django_belay.management.reloader import MANAGE, Reloader, Service
 
 
@@ -24,7 +23,6 @@ class Command(BaseCommand):
         super().run_from_argv(argv if {"-h", "--help"} & set(argv) else [*argv[:2], "--", *argv[2:]])
 
     def handle(self, *args: str, **options: Any) -> None:
-        require_posix("belay_runserver")
         manage = get_manage_command("belay_runserver") if "belay_runserver" in sys.argv else MANAGE
         server = Service([*manage, "runserver", *args], is_server=True)
         worker = Service([*MANAGE, "belay_worker"])

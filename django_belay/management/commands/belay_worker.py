@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -13,12 +12,14 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf, db, schedules
 from django_belay._api import discovery, queue_names
+from django_belay._platform import processes
 from django_belay.contrib import sentry
 from django_belay.engine.launcher import program, set_up_service_process, uses_gevent
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.process_pool import Spawn
+from django_belay.engine.telemetry import worker_log
 from django_belay.management import arguments, startup
 from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import build_services, supervisor_hooks
@@ -109,10 +110,12 @@ class Command(arguments.ParsingCommand):
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **flags: Any) -> None:
-        require_posix("belay_worker")
         for name in ("processes", "concurrency", "max_jobs", "max_rss"):
             if flags[name] is not None and flags[name] < 1:
                 raise CommandError(f"--{name.replace('_', '-')} must be at least 1, got {flags[name]}.")
+        if flags["preload"] and not processes.CAN_FORK:
+            self._log("Ignoring --preload, because Windows cannot fork processes.")
+            flags["preload"] = False
         if flags["preload"] and uses_gevent():
             raise CommandError(
                 "--preload cannot be used with gevent's monkey patches, as jobs need real threads."
@@ -167,10 +170,13 @@ class Command(arguments.ParsingCommand):
             self.stderr.write(text, str)  # str replaces the red error style.
 
 
-def require_posix(command: str) -> None:
-    if not hasattr(os, "fork"):
-        raise CommandError(
-            f"{command} needs a POSIX system such as Linux or macOS. On Windows, run it in WSL or a Linux container."
+def warn_without_isolation() -> None:
+    if processes.CAN_FORK:
+        return
+    if any(definition.options.is_isolated or definition.extension for definition in registry):
+        worker_log.warning(
+            "On Windows, isolated jobs and Celery tasks run in threads. Memory limits, soft time limits and "
+            "revoke(terminate=True) don't stop them, and timeouts don't interrupt blocking calls."
         )
 
 
@@ -192,9 +198,9 @@ def startup_message(options: WorkerOptions) -> str:
         f" and {len(served) - MAX_QUEUES_SHOWN} more" if len(served) > MAX_QUEUES_SHOWN else ""
     )
     added = ", plus any added with belay_queue" if options.serves_dynamic_queues else ""
-    processes = "1 process" if options.processes == 1 else f"{options.processes} processes"
+    count = "1 process" if options.processes == 1 else f"{options.processes} processes"
     return (
-        f"Starting worker with {processes}. Queues: {names}{added}.\n"
+        f"Starting worker with {count}. Queues: {names}{added}.\n"
         f"Press Ctrl-C to stop (running jobs get {options.shutdown_grace_s:g} s to finish), "
         "or twice to stop immediately."
     )
@@ -214,11 +220,11 @@ def describe_kinds(*, limit: int | None) -> str:
 def open_spawner(overrides: Overrides, *, preload: bool) -> Iterator[Spawn]:
     """Yield the function that starts a worker process. Enter this before starting any thread."""
     # An extension's tasks run in forks in any case, so they can share the load of the supervisor.
-    if preload or (registry.extensions and not uses_gevent()):
+    if preload or (registry.extensions and processes.CAN_FORK and not uses_gevent()):
         from django_belay.management.processes.template import Template  # Other workers need not load psutil.
 
-        processes = overrides.apply(conf.worker_options()).processes
-        with closing(Template(overrides, forks_workers=preload, processes=processes)) as template:
+        count = overrides.apply(conf.worker_options()).processes
+        with closing(Template(overrides, forks_workers=preload, processes=count)) as template:
             yield template.start_worker
     else:
         yield partial(spawn_worker, overrides)
@@ -231,6 +237,7 @@ def supervise(
     set_up_service_process()
     configure_logging(overrides.verbosity)
     sentry.report_worker_errors()
+    warn_without_isolation()
     options = overrides.apply(conf.worker_options())
     with db.storage_for_supervisor() as storage, watch_problems(storage):
         services = build_services(

@@ -6,8 +6,6 @@ The admin uses this because job code could block, terminate or change the state 
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -15,6 +13,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
+from django_belay._platform import processes
 from django_belay.contract.job import JSON
 from django_belay.engine.launcher import child_environment, open_standard_files
 from django_belay.management import startup
@@ -31,22 +30,20 @@ def replay_in_subprocess(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mappin
 
     After ``timeout_s``, the subprocess and its process group are killed.
     """
-    if not hasattr(os, "killpg"):
-        return {REFUSED: "replaying from the admin needs a POSIX system; use manage.py belay_replay"}
     open_standard_files()
     with tempfile.TemporaryFile() as report_file:
-        process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [find_python(), "-P", "-m", __name__, str(job_id), str(report_file.fileno())],
-            pass_fds=[report_file.fileno()],
+        shared = processes.share_file(report_file.fileno())
+        process = processes.start_detached(
+            [find_python(), "-P", "-m", __name__, str(job_id), str(shared)],
+            pass_fds=[shared],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
-            start_new_session=True,
             env=child_environment(),
         )
         try:
             status = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
+            processes.kill_detached(process)
             process.wait()
             return {REFUSED: f"the replay timed out after {timeout_s:g} s"}
         report_file.seek(0)
@@ -71,7 +68,7 @@ def main(arguments: list[str]) -> int:
         report = replay_to_json(client.replay(int(arguments[0])))
     except BelayError as error:
         report = {REFUSED: str(error)}
-    with open(int(arguments[1]), "w", encoding="utf-8") as report_file:
+    with open(processes.open_shared_file(int(arguments[1])), "w", encoding="utf-8") as report_file:
         report_file.write(output.dump(report))
     return 0
 

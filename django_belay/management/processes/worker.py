@@ -23,6 +23,7 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
+from django_belay._platform import channels, processes
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.ipc import Channel
 from django_belay.engine.launcher import (
@@ -98,7 +99,7 @@ def main(arguments: list[str]) -> int:
     ignore_signal(signal.SIGINT)  # The project's program may have set a handler.
     startup.report_different_settings()
     load_project()
-    return run(socket.socket(fileno=int(arguments[1])), Overrides.loads(arguments[0]))
+    return run(channels.open_inherited(int(arguments[1])), Overrides.loads(arguments[0]))
 
 
 def run(sock: socket.socket, overrides: Overrides) -> int:
@@ -165,7 +166,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         incarnation=new_incarnation(options.node_name),
         once=overrides.once,
         inherits_slots=overrides.inherits_slots,
-        spawn_isolated=lambda: spawn(isolated),
+        spawn_isolated=partial(spawn, isolated) if processes.CAN_FORK else None,
         fork_server=_receive_socket(channel) if overrides.receives_fork_server else None,
     )
 
@@ -173,7 +174,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         # Use another thread, because the interrupted main thread may hold a lock that shutdown needs.
         _thread.start_new_thread(process.leave, (options.shutdown_grace_s,))
 
-    signal.signal(signal.SIGTERM, on_sigterm)
+    processes.on_terminate(on_sigterm)
     reset_signals_in_forks()
     code = 1
     try:
