@@ -33,7 +33,6 @@ class BelayConfig(AppConfig):
     def ready(self) -> None:
         from django_belay import checks, conf  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
-        from django_belay.conf._default_journal import is_supported
         from django_belay.db import temporary_directories
         from django_belay.management import startup
         from django_belay.management.worker_logging import enable_loggers
@@ -46,7 +45,7 @@ class BelayConfig(AppConfig):
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
         self.install_router()
-        if config.journal is not None and is_supported():
+        if config.journal is not None:
             # Spare the first enqueue this import, as it may hold the write lock.
             import django_belay.db.journal  # noqa: F401
         discovery.track_startup()

@@ -56,7 +56,7 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
         messages += _check_database(config.postgres.database)
         messages += _check_foreign_keys()
         messages += _check_leftover_journals()
-    if config.journal is not None and _default_journal.is_supported():
+    if config.journal is not None:
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
     messages += _check_dotted_paths(config)
@@ -83,10 +83,6 @@ def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if config.journal is None:
         return []
-    if not _default_journal.is_supported():  # An ordinary check would also stop commands that use no jobs.
-        message = "The journal backend needs a POSIX system such as Linux or macOS."
-        hint = "Use PostgreSQL, or run the project in WSL or a Linux container."
-        return [checks.Error(message, hint=hint, id="belay.E023")]
     from django_belay.checks._journal import check_deployment
 
     return list(check_deployment(config.journal, is_default=config.is_default_journal))
@@ -101,7 +97,7 @@ def check_discovery(**_: Any) -> list[checks.CheckMessage]:
 
 
 def _check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
-    from django_belay.checks._journal import check_journal  # cannot be imported on Windows
+    from django_belay.checks._journal import check_journal
 
     yield from check_journal(journal, is_default=is_default)
     yield from _check_journal_index(journal)

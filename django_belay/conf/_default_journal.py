@@ -28,6 +28,8 @@ def sqlite_file(alias: str = DEFAULT_DB_ALIAS) -> str | None:
         return None
     if name.startswith("file:"):
         name = unquote(urlsplit(name).path)
+        if os.path.splitdrive(name[1:])[0]:  # file:///C:/...
+            name = name[1:]
     return None if name in ("", ":memory:") else os.path.realpath(name)
 
 
@@ -58,8 +60,6 @@ def durability(path: str) -> Literal["sync", "write"]:
 
 def durability_error(path: str) -> JournalError | None:
     """Return the error that an explicitly configured journal in this directory would raise, if any."""
-    if not is_supported():
-        return None
     from django_belay.storage.journal.files.filesystem import check_store_path
 
     try:
@@ -67,8 +67,3 @@ def durability_error(path: str) -> JournalError | None:
     except JournalError as error:
         return error
     return None
-
-
-def is_supported() -> bool:
-    """Return whether the platform has the POSIX file operations that any journal needs."""
-    return hasattr(os, "O_DIRECTORY")

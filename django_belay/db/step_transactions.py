@@ -100,7 +100,7 @@ class _Transaction:
     def storage(self) -> Storage | None:
         config, connection = conf.get(), self._connection
         if config.journal and config.journal.transaction_alias == self.alias and connection.in_atomic_block:
-            from django_belay.db.outbox.steps import StepRecorder  # cannot be imported on Windows
+            from django_belay.db.outbox.steps import StepRecorder
 
             recorder: Any = StepRecorder()
             return recorder if not recorder.client.session.has_failed() and recorder.has_outbox() else None

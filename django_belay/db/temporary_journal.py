@@ -136,7 +136,8 @@ class _TemporaryJournal:
         if self._directory is None:
             return None
         copy = temporary_directories.create()
-        shutil.copytree(self._directory / "store", copy / "store")
+        # On Windows, copy2() may fail for a file that is open for writing.
+        shutil.copytree(self._directory / "store", copy / "store", copy_function=shutil.copy)
         return copy
 
     def directory(self) -> Path:

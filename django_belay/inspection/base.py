@@ -17,8 +17,7 @@ from django.db.backends.sqlite3 import base, creation, features, operations
 from django.db.utils import NotSupportedError
 
 from django_belay import db
-from django_belay._compat.django import NoTransactionsMixin, StoredInUtcMixin, is_test_run
-from django_belay.conf import _default_journal
+from django_belay._compat.django import NoTransactionsMixin, StoredInUtcMixin
 from django_belay.inspection.containment import json_contained, json_contains
 from django_belay.storage.journal.index import statements
 
@@ -92,11 +91,7 @@ class DatabaseWrapper(NoTransactionsMixin, base.DatabaseWrapper):
     @property
     def path(self) -> Path:
         """The path of the index file. During tests, this is the temporary journal's index."""
-        configured = Path(self.settings_dict["NAME"])
-        if is_test_run() and not _default_journal.is_supported():
-            # A test on Windows has no jobs, but Django connects to every database that it may use.
-            return configured.with_name("absent.sqlite3")
-        path: Path = db.journal_provider().index_path(configured)
+        path: Path = db.journal_provider().index_path(Path(self.settings_dict["NAME"]))
         return path
 
     def get_connection_params(self) -> dict[str, Any]:

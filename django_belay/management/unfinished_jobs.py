@@ -18,7 +18,7 @@ def report(*, is_flush: bool) -> None:
         return
     try:
         if journal is not None:
-            from django_belay.db.journal import check_database  # cannot be imported on Windows
+            from django_belay.db.journal import check_database
 
             check_database()
         if is_flush and db.storage_for_client().storage.list_jobs(JobFilter(states=INCOMPLETE), limit=1):

@@ -15,7 +15,6 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from django_belay import conf
-from django_belay.conf import _default_journal
 
 
 class MigrateSchema(Operation):
@@ -75,8 +74,8 @@ def prepare_tables(
     unmanaged models. So is the journal's outbox, because a project can switch to the journal at any time.
     """
     journal = conf.get_for_checks().journal
-    if journal and journal.transaction_alias == using and _default_journal.is_supported():
-        from django_belay.db.outbox import table  # cannot be imported on Windows
+    if journal and journal.transaction_alias == using:
+        from django_belay.db.outbox import table
 
         table.create(using)
     connection = connections[using]

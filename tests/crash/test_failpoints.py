@@ -13,9 +13,11 @@ import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from django_belay import _platform
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal import files
 from django_belay.storage.journal.files import failpoints
@@ -85,10 +87,14 @@ def reached(tmp_path: Path) -> set[str]:
         backup(store, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
         restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPY_OPTIONS)
         salvage(store, f"{base}/saved", durability="sync", validated_filesystem=True)
-        with max(Path(store).glob("epochs/e-*/segments/*.tay")).open("ab") as segment:
-            segment.write(b"TAY")
-        with acquire(store) as ownership:
-            replace_store(ownership, before_writing=lambda written_at_ms: None)
+        for can_swap in (True, False):
+            with max(Path(store).glob("epochs/e-*/segments/*.tay")).open("ab") as segment:
+                segment.write(b"TAY")
+            with (
+                acquire(store) as ownership,
+                patch.object(_platform.files, "CAN_REPLACE_OPEN_FILES", can_swap),
+            ):
+                replace_store(ownership, before_writing=lambda written_at_ms: None)
     return set(recorder.points)
 
 

@@ -1,7 +1,5 @@
 """The storage and the system checks of a SQLite project."""
 
-import os
-
 import pytest
 from django.db import ConnectionHandler
 
@@ -74,9 +72,3 @@ def test_only_the_deploy_check_reports_the_file_system(
 def test_deferred_transactions_are_reported(database, mode, warns):
     database["OPTIONS"]["transaction_mode"] = mode
     assert ("W015" in ids()) == warns
-
-
-def test_journal_without_posix_fails_only_the_deployment_check(database, monkeypatch):
-    monkeypatch.delattr(os, "O_DIRECTORY")
-    assert "E023" not in ids()
-    assert [message.id for message in checks.check_belay_deployment()] == ["belay.E023"]

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
+from django_belay._platform import files
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
@@ -189,6 +190,8 @@ class Command(PrintingCommand):
             max_bytes=options["max_bytes"],
         )
         if options["action"] == "backup":
+            if not files.CAN_REPLACE_OPEN_FILES:  # Only a store that is not in use can be copied.
+                release_idle_owner(source)
             return asdict(backup(source, destination, catalog, limits, progress=self._copy_progress()))
         verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
         return asdict(restore(source, destination, catalog, verify, limits, progress=self._copy_progress()))

@@ -160,6 +160,9 @@ def _open_source(path: str, *, may_be_live: bool) -> Iterator[tuple[Directory, d
         except JournalLocked as error:
             if not may_be_live:
                 raise journal_error("ownership_busy", "source_owned", path=path) from error
+            if not platform_files.CAN_REPLACE_OPEN_FILES:  # The open files would make a compaction fail.
+                finding = "a store that is in use cannot be backed up on Windows"
+                raise journal_error("ownership_busy", "source_owned", path=path, finding=finding) from error
             root = stack.enter_context(closing(disk.open_path(path)))
             live = open_live_files(root, stack)
         yield root, live

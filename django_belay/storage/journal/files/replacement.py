@@ -3,6 +3,8 @@
 The copy is verified and then swapped with the original in one system call. After a crash at any point, the
 store's path therefore holds one or the other. The copy keeps the store's ID, because it has every confirmed
 write, so running clients treat it like any takeover. Its new generation makes the owner rebuild the index.
+
+Windows cannot swap directories. There, the copy's generation moves into the store, and ``CURRENT`` is replaced.
 """
 
 from __future__ import annotations
@@ -13,11 +15,12 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Final
 
 from crc32c import crc32c
 
+from django_belay._platform import files
 from django_belay.exceptions import CorruptRecord, JournalError
 from django_belay.storage.journal.format.errors import with_location
 from django_belay.storage.journal.format.record import (
@@ -32,6 +35,7 @@ from django_belay.storage.journal.format.record import HEADER_BYTES as RECORD_HE
 from django_belay.storage.journal.format.segment import FOOTER_BYTES, FOOTER_MAGIC, HEADER_BYTES, HEADER_MAGIC
 
 from . import disk, layout
+from .creation import publish_current
 from .disk import Directory
 from .generations import Generation, open_generation
 from .inspection import inspect
@@ -73,20 +77,24 @@ def replace_store(
         return None
     path = ownership.root.path
     stage = f"{path}.salvage.new"
-    with read_prefix(ownership, budgets, progress) as prefix:
-        fault = prefix.fault
-        assert fault is not None
-        if not _is_last_write(prefix.generation, fault):
-            raise with_location(fault, advice=_OTHER_DAMAGE)
-        before_writing(os.stat(str(fault.path)).st_mtime_ns // 1_000_000)
-        shutil.rmtree(stage, ignore_errors=True)  # Left by an interrupted replacement. Never an original.
-        try:
+    with ExitStack() as cleanup:
+        with read_prefix(ownership, budgets, progress) as prefix:
+            fault = prefix.fault
+            assert fault is not None
+            if not _is_last_write(prefix.generation, fault):
+                raise with_location(fault, advice=_OTHER_DAMAGE)
+            before_writing(os.stat(str(fault.path)).st_mtime_ns // 1_000_000)
+            shutil.rmtree(stage, ignore_errors=True)  # Left by an interrupted replacement. Never an original.
+            cleanup.callback(shutil.rmtree, stage, ignore_errors=True)
             write_store(prefix, stage, prefix.generation.store_id, progress)
-            shutil.copymode(path, stage)
-            inspect(stage, budgets, progress=progress)
+        shutil.copymode(path, stage)
+        inspect(stage, budgets, progress=progress)
+        if files.CAN_REPLACE_OPEN_FILES:
             return _swap(ownership.root, stage), prefix.bytes_behind
-        finally:
-            shutil.rmtree(stage, ignore_errors=True)
+        kept = _keep_copy(ownership.root, stage)
+        _adopt_generation(ownership.root, stage)
+        shutil.rmtree(prefix.generation.epoch.path, ignore_errors=True)
+        return kept, prefix.bytes_behind
 
 
 def _check_files(root: Directory, progress: Progress | None) -> None:
@@ -115,7 +123,7 @@ def _is_last_write(generation: Generation, fault: JournalError) -> bool:
 def _swap(root: Directory, stage: str) -> str:
     """Give the copy the name for the original first, so that the original never has a temporary name."""
     folder, name = os.path.split(root.path)
-    kept = f"{name}.damaged-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(2)}"
+    kept = _name_original(name)
     with closing(disk.open_path(folder)) as parent:
         disk.rename_new(parent, os.path.basename(stage), kept, "replace.rename")
         try:
@@ -127,6 +135,38 @@ def _swap(root: Directory, stage: str) -> str:
             raise
         disk.fsync_dir(parent, "replace.exchange.fsync_dir")
         return parent.child(kept)
+
+
+def _name_original(name: str) -> str:
+    return f"{name}.damaged-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(2)}"
+
+
+def _keep_copy(root: Directory, stage: str) -> str:
+    """Copy the original store, and return the copy's path. Until it is complete, it is inside ``stage``."""
+    folder, name = os.path.split(root.path)
+    copy, kept = os.path.join(stage, name), _name_original(name)
+    shutil.copytree(root.path, copy, copy_function=_copy_synced)
+    with closing(disk.open_path(folder)) as parent:
+        disk.rename_new(parent, os.path.relpath(copy, folder), kept, "replace.original.rename")
+        return parent.child(kept)
+
+
+def _copy_synced(source: str, target: str) -> None:
+    with open(shutil.copy(source, target), "r+b") as file:
+        disk.fsync(disk.File(fd=file.fileno(), path=target), "replace.original.fsync")
+
+
+def _adopt_generation(root: Directory, stage: str) -> None:
+    """Move the generation of the store at ``stage`` into ``root``, and make it the current one."""
+    with closing(disk.open_path(stage)) as copy, closing(open_generation(copy)) as generation:
+        current = generation.current
+    epoch = os.path.join(layout.EPOCHS, layout.epoch_name(current.epoch_id))
+    old, new = (os.path.join(os.path.basename(store), epoch) for store in (stage, root.path))
+    with closing(disk.open_path(os.path.dirname(stage))) as parent:
+        disk.rename_new(parent, old, new, "replace.generation.rename")
+    with closing(disk.open_directory(layout.EPOCHS, within=root)) as epochs:
+        disk.fsync_dir(epochs, "replace.generation.fsync_dir")
+    publish_current(root, current, point="replace.current", replacing=True)
 
 
 def is_interrupted_write(data: bytes, offset: int) -> bool:

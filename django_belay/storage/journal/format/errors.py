@@ -28,7 +28,7 @@ _CORRUPT: Final = frozenset(
     }
 )
 _UNSUPPORTED: Final = frozenset({"unsupported_physical", "unsupported_semantics"})
-_METADATA_FILES: Final = ("/STORE-V2", "/CURRENT", "/MANIFEST")
+_METADATA_FILES: Final = ("STORE-V2", "CURRENT", "MANIFEST")
 _KEY: Final = re.compile("[0-9a-f]{32}")
 _PLACEHOLDER: Final = re.compile(r"\{(\d)")
 # The keys that django-belay creates start with the job's ID, which has 53 bits.
@@ -128,7 +128,7 @@ def _get_advice(kind: str, code: str, details: Sequence[object], path: str | Non
         return advice
     if path is None and kind in ("invalid_payload", "consumer_rejected"):
         return messages.REJECTED  # The record is in no file, so it was about to be written.
-    if path is not None and kind in _CORRUPT and path.endswith(_METADATA_FILES):
+    if path is not None and kind in _CORRUPT and os.path.basename(path) in _METADATA_FILES:
         return messages.NO_SALVAGE
     return messages.ADVICE_BY_KIND.get(kind, "")
 

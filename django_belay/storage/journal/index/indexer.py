@@ -188,9 +188,13 @@ class Indexer:
         self._retry_s = min(self._retry_s * 2, _MAX_RETRY_S)
 
     def _discard_file(self, reason: str) -> None:
-        logger.warning("Rebuilding the inspection index %s: %s", self._path, reason)
         self._close_file()
-        remove(self._path)
+        try:
+            remove(self._path)
+        except PermissionError:  # Windows cannot delete a file that a reader has open. Rebuild it in place.
+            self._missed = self._watermark = None
+        else:
+            logger.warning("Rebuilding the inspection index %s: %s", self._path, reason)
 
     def _close_file(self) -> None:
         self._is_current = False
@@ -353,7 +357,7 @@ class Indexer:
     def _wait_for_reader(self, now: float) -> None:
         if self._blocked_since is None:
             self._blocked_since = now
-        if now - self._blocked_since >= _READER_TIMEOUT_S:
+        if now - self._blocked_since >= _READER_TIMEOUT_S and files.CAN_REPLACE_OPEN_FILES:
             self._blocked_since = None
             self._discard_file("a reader has held a transaction open for too long")
         raise _RetryLater("a reader's open transaction is blocking the SQLite checkpoint")

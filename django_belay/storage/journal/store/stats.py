@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-
+from django_belay._platform import files
 from django_belay.contract.job import JSON
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.journal import Journal
@@ -13,8 +12,7 @@ from .memory import Memory
 
 def free_bytes(journal: Journal) -> int:
     """Return the store's free disk space minus the reserve. The result may be negative."""
-    info = os.fstatvfs(journal.ownership.root.fd)
-    return info.f_bavail * info.f_frsize - journal.options.reserve_bytes
+    return files.free_bytes(journal.ownership.root.fd) - journal.options.reserve_bytes
 
 
 def collect_stats(journal: Journal, memory: Memory) -> dict[str, JSON]:
