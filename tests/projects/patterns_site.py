@@ -229,7 +229,7 @@ FILES = {
             return response.json()
 
         def deliver(event, secret=b"secret"):
-            body = json.dumps(event).encode()
+            body = event if isinstance(event, bytes) else json.dumps(event).encode()
             headers = {"User": "1", "X-Signature": hmac.new(secret, body, "sha256").hexdigest()}
             visitor = Client(enforce_csrf_checks=True, headers=headers)
             return visitor.post("/webhook/", body, "application/json").status_code

@@ -350,7 +350,10 @@ def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
     good = "name,email\n" + "".join(f"Person,{number}@example.org\n" for number in range(600))
     files = {
         'Save the file as "CSV UTF-8"': (good + "Zoë,z@example.org").encode("cp1252"),
-        "unexpected end of data": (good + '"Ann,a@example.org\nBob,b@example.org').encode(),
+        "starts on line 602:": (good + '"Ann,a@example.org\nBob,b@example.org').encode(),
+        "starts on line 2:": b'name,email\n"Ann" Lee,a@example.org',
+        "starts on line 3:": b'name,email\n\n"Ann,a@example.org\n' + b"Bob,b@example.org\n" * 8000,
+        "starts on line 5:": b'Title\r\nname,email\r\n"A\r\nB",a@example.org\r\n"C,c@example.org\r\n"D",d@example.org',
         "columns once: name, email": good.replace("name,email", "name,email,Email").encode(),
         "The header must name": "".encode("utf-8-sig"),
     }
@@ -388,12 +391,30 @@ def test_webhook_is_processed_once(site):
     order = site("Order.objects.create(pk=100).pk")
     event = {"id": "evt_1", "type": "payment.succeeded", "order_id": order, "email": "ann@example.com"}
     site.kill_worker()
+    assert site("deliver({'id': 'evt_0', 'type': 'ping'})") == 204
     assert site(f"deliver({event | {'id': 'forged'}}, b'wrong')") == 403
     assert site(f"deliver({event}), deliver({event})") == [204, 204]
     site.start_worker()
     site.wait_for("ann@example.com: Receipt")
     site.wait_until_idle()
     assert site(f"deliver({event})") == 204
-    assert site("[job.state for job in client.list_jobs(kind='webhooks.process_event')]") == ["succeeded"]
+    assert site("[job.state for job in client.list_jobs(kind='webhooks.process_event')]") == ["succeeded"] * 2
     assert site.requests() == ["ann@example.com: Receipt"]
     assert site(f"Order.objects.get(pk={order}).status") == "paid"
+
+
+def test_webhook_rejects_an_invalid_event(site):
+    payment = {"id": "evt_2", "type": "payment.succeeded", "order_id": 1, "email": "ann@example.com"}
+    bodies = [
+        *[b"", b"{", b"id=1", b"[]", b"null", b'"id"'],
+        b'{"id": "\xff", "type": "ping"}',
+        b'{"id": "\xed\xa0\x80", "type": "ping"}',
+        b'{"id": "evt_2", "type": "ping", "amount": NaN}',
+        *({key: payment[key] for key in payment.keys() - {missing}} for missing in payment),
+        *(payment | {key: None} for key in payment),
+        *(payment | {"id": value} for value in ("", "x" * 201)),
+    ]
+    events = "apps.get_model('webhooks.Event').objects.count()"
+    for body in bodies:
+        assert site(f"deliver({body!r}), {events}") == [400, 0], body
+    assert site("deliver(b'{', b'wrong')") == 403
