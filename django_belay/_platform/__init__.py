@@ -10,4 +10,6 @@ if sys.platform == "win32":
 else:
     from django_belay._platform.posix import channels, files, permissions, processes, sockets
 
-__all__ = ["channels", "files", "permissions", "processes", "sockets"]
+IS_FOR_PRODUCTION = sys.platform != "win32"
+
+__all__ = ["IS_FOR_PRODUCTION", "channels", "files", "permissions", "processes", "sockets"]

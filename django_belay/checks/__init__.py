@@ -22,6 +22,7 @@ from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._compat.django import is_test_run
+from django_belay._platform import IS_FOR_PRODUCTION
 from django_belay._rate_options import get_rate
 from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
 from django_belay.conf import _default_journal
@@ -79,7 +80,11 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
 
 @checks.register("belay", deploy=True)
 def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
-    """Report the journal's durability risks for ``check --deploy``."""
+    """Report an unsuitable platform, or else the journal's durability risks, for ``check --deploy``."""
+    if not IS_FOR_PRODUCTION:
+        message = "django_belay supports Windows for development, not for production."
+        hint = "Run workers and journals on Linux. If this machine only enqueues jobs in PostgreSQL, silence this check."
+        return [checks.Warning(message, hint=hint, id="belay.W044")]
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if config.journal is None:
         return []

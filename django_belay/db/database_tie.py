@@ -6,8 +6,6 @@ them with the original, and a recreated database shares none. Nothing is written
 
 from __future__ import annotations
 
-import os
-import signal
 from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -17,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
 from django_belay import conf
+from django_belay._platform import processes
 from django_belay.conf import _default_journal
 from django_belay.contract.actions import Cancel
 from django_belay.contract.state import INCOMPLETE
@@ -117,7 +116,7 @@ class CheckTie:
 
     def run(self, call: Call[T]) -> T:
         if call.method is JournalOperations.ack_and_claim and self._is_replaced():
-            os.kill(os.getpid(), signal.SIGTERM)  # Its connections and running jobs belong to the old file.
+            processes.terminate_self()  # Its connections and running jobs belong to the old file.
             raise Unavailable("The database was replaced, so this worker process is restarting.")
         return self._policy.run(call)
 

@@ -25,6 +25,7 @@ from django.db import Error
 
 from django_belay import conf, db
 from django_belay._compat.django import is_setting_up
+from django_belay._platform import processes
 from django_belay.db.outbox.relay import WAIT_S, Relay, deliver, own_connection
 from django_belay.db.outbox.table import Chain
 from django_belay.db.store_client import Call, Policy, StoreClient
@@ -161,13 +162,12 @@ def start_detached(options: conf.JournalOptions) -> subprocess.Popen[bytes]:
     idle_exit_s = os.environ.get(IDLE_EXIT_VARIABLE, str(IDLE_EXIT_S))
     log = journal.open_log()
     try:
-        process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+        process = processes.start_detached(
             [*command, str(journal.directory), "--idle-exit", idle_exit_s],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
-            env={**child_environment(), _OWNER_VARIABLE: "1"},
+            env={**child_environment(), _OWNER_VARIABLE: "1", "PYTHONIOENCODING": "utf-8:surrogateescape"},
         )
     finally:
         os.close(log)

@@ -10,7 +10,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from django.db import connections
+
 from django_belay import conf
+from django_belay._platform import files, processes
 from django_belay.db import journal_connection
 from django_belay.engine.launcher import OrphanReaper, set_up_service_process
 from django_belay.exceptions import ConfigurationError, JournalError, JournalLocked
@@ -53,9 +56,13 @@ def serve(
             kind="io",
         )
     stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
+
+    def request_stop(*_: object) -> None:
         # Set the event in another thread, because the interrupted main thread may hold the event's lock.
-        signal.signal(number, lambda _number, _frame: threading.Thread(target=stop.set).start())
+        threading.Thread(target=stop.set).start()
+
+    processes.on_terminate(request_stop)
+    signal.signal(signal.SIGINT, request_stop)
     early_owner = _take_early_owner(journal, idle_exit_s)
     try:
         owner = early_owner or journal_connection.open_owner(
@@ -67,8 +74,9 @@ def serve(
         )
         return False
     _disable_full_collections()
-    orphans = OrphanReaper()
-    signal.signal(signal.SIGCHLD, lambda _number, _frame: orphans.reap())
+    processes.on_child_exit(OrphanReaper().reap)
+    if not files.CAN_REPLACE_OPEN_FILES:
+        connections.close_all()  # After a query at startup, the SQLite database could not be deleted.
     with owner:
         if early_owner is None:
             owner.start()

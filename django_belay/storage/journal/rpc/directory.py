@@ -376,7 +376,10 @@ class JournalDirectory:
         with contextlib.suppress(FileNotFoundError, PermissionError):  # Windows cannot rename an open file.
             if self.log.stat().st_size > LOG_BYTES:
                 self.log.replace(self.log.with_name("owner.log.1"))
-        return disk.open_or_create(self.log, os.O_WRONLY | os.O_APPEND)
+        fd = disk.open_or_create(self.log, os.O_WRONLY | os.O_APPEND)
+        with contextlib.suppress(OSError):  # On Windows, a subprocess inherits the position but not O_APPEND.
+            os.lseek(fd, 0, os.SEEK_END)
+        return fd
 
     def read_log_tail(self) -> str:
         """Return the last lines of the owner's log, joined into one line for an error message."""
