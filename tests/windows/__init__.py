@@ -6,8 +6,6 @@ the wheel, installs it in a new virtual environment under Wine, and passes its a
     python -m tests.windows [tests/windows/test_harness.py -k sqlite]
     python -m tests.windows --python -c "print('Any other use of that environment')"
 
-It uses the server in ``DATABASE_URL``, which must listen on TCP.
-
 On Windows, set ``DATABASE_URL`` to a PostgreSQL server whose role has ``CREATEDB``, and run::
 
     pip install . -r tests/windows/requirements.txt -c constraints.txt

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -12,9 +14,12 @@ import tomllib
 import zipfile
 from pathlib import Path
 
-from django_belay.testing.postgres import find_postgres
+import psycopg
 
-ROOT = Path(__file__).resolve().parents[2]
+from django_belay.testing.postgres import PostgresServer, find_postgres
+
+from .project import ROOT, WINE_NOISE
+
 VERSION = "3.12"
 CACHE = (ROOT / ".venv" / "windows").resolve()
 PYTHON, PACKAGES, PREFIX = CACHE / f"python{VERSION}", CACHE / f"packages{VERSION}", CACHE / "wine"
@@ -35,7 +40,8 @@ def wine(*command: str | Path, **variables: str) -> int:
         "LC_ALL": "C.UTF-8",  # The encoding of file names on Linux. Programs get code page 1252.
         "WINEPREFIX": str(PREFIX),
         "WINEDEBUG": "-all",
-        "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=",
+        # With winedevice.exe, each stat() asks it for the volume, and Python starts 2.5 times more slowly.
+        "WINEDLLOVERRIDES": "mscoree,mshtml,winedevice.exe,winemenubuilder.exe=",
         "WINEPATH": windows_path(PYTHON / "Library" / "bin"),
     }
     # Start Wine's services first, or they would inherit the pipe below and keep it open.
@@ -50,7 +56,11 @@ def wine(*command: str | Path, **variables: str) -> int:
         stderr=subprocess.STDOUT,
     ) as process:
         while output := process.stdout.read1():
-            print(output.decode("cp1252", "replace").replace("\r", ""), end="", flush=True)
+            print(
+                output.decode("cp1252", "replace").replace("\r", "").replace(WINE_NOISE, ""),
+                end="",
+                flush=True,
+            )
     return process.returncode
 
 
@@ -96,7 +106,25 @@ def create_environment(path: Path) -> Path:
     run(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={path}")
     with zipfile.ZipFile(*path.glob("*.whl")) as wheel:
         wheel.extractall(site_packages)
+    (path / "Scripts" / "django-admin.bat").write_text("@python -m django %*\n")
     return path / "Scripts" / "python.exe"
+
+
+def get_tcp_url(server: PostgresServer) -> str:
+    """Return a URL that works under Wine, which has no Unix sockets. This reconfigures an embedded server."""
+    if server.source != "embedded":
+        return server.url
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    password = secrets.token_hex()
+    with psycopg.connect(server.dsn, autocommit=True) as connection:
+        connection.execute(f"ALTER ROLE postgres PASSWORD '{password}'")
+        connection.execute("ALTER SYSTEM SET listen_addresses = '127.0.0.1'")
+        connection.execute(f"ALTER SYSTEM SET port = {port}")
+        [(rules,)] = connection.execute("SHOW hba_file")
+    Path(rules).write_text("host all all 127.0.0.1/32 scram-sha-256\n")
+    server.restart("fast")
+    return f"postgresql://postgres:{password}@127.0.0.1:{port}/postgres"
 
 
 def main(arguments: list[str]) -> int:
@@ -116,7 +144,7 @@ def main(arguments: list[str]) -> int:
         # On drive Z:, a project has the same path as on Linux.
         arguments = [f"--basetemp={windows_path(Path(directory, 'tests'))}", *arguments]
         with find_postgres() as server:
-            variables = {"BELAY_TEST_DATABASE_URL": server.url, "BELAY_LINUX_PYTHON": sys.executable}
+            variables = {"BELAY_TEST_DATABASE_URL": get_tcp_url(server), "BELAY_LINUX_PYTHON": sys.executable}
             return wine(python, "-P", "-m", "pytest", *arguments, **variables)
 
 

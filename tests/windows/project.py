@@ -15,6 +15,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120
+#: libpq prints this for each connection under Wine.
+WINE_NOISE = "unrecognized win32 error code: 127"
 
 only_postgresql = pytest.mark.parametrize("database", ["postgresql"])
 only_sqlite = pytest.mark.parametrize("database", ["sqlite"])
@@ -95,7 +97,7 @@ class Command:
             )
 
     def output(self):
-        return self._log.read_text(encoding="locale", errors="replace")
+        return self._log.read_text(encoding="locale", errors="replace").replace(WINE_NOISE, "")
 
     def expect(self, text, count=1):
         """Wait until the output contains a text ``count`` times."""
