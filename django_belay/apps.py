@@ -33,7 +33,9 @@ class BelayConfig(AppConfig):
     def ready(self) -> None:
         from django_belay import checks, conf  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
+        from django_belay._platform import files
         from django_belay.db import temporary_directories
+        from django_belay.inspection.connection import close_index
         from django_belay.management import startup
         from django_belay.management.worker_logging import enable_loggers
 
@@ -42,6 +44,8 @@ class BelayConfig(AppConfig):
         post_migrate.connect(_report_unfinished_jobs, sender=self)
         request_started.connect(_note_request)
         atexit.register(temporary_directories.remove_all, os.getpid())
+        if not files.CAN_REPLACE_OPEN_FILES:
+            atexit.register(close_index)  # Runs first, so that the temporary indexes can be deleted.
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
         self.install_router()

@@ -32,7 +32,7 @@ def index_connection(journal: conf.JournalOptions) -> BaseDatabaseWrapper:
     return connections[alias]
 
 
-def _close(**_: Any) -> None:
+def close_index(**_: Any) -> None:
     """Close the connection after a request. Django only closes those in ``DATABASES``."""
     journal = conf.get_for_checks().journal
     if journal is not None and journal.index_database not in connections:
@@ -40,4 +40,4 @@ def _close(**_: Any) -> None:
             connections[journal.index_database].close()
 
 
-request_finished.connect(_close, dispatch_uid=__name__)
+request_finished.connect(close_index, dispatch_uid=__name__)

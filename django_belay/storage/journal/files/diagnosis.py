@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
-from django_belay._platform import files
+from django_belay._platform import files, permissions
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.messages import ADVICE
@@ -94,6 +94,8 @@ def _diagnose_path(path: str) -> _Diagnosis | None:
 
 def _diagnose_permissions(path: str) -> _Diagnosis | None:
     """Describe the first component of ``path`` that the current user cannot access, if any."""
+    if permissions.ARE_INHERITED:  # User IDs and modes would explain nothing.
+        return None
     reached, *names = PurePath(os.path.abspath(path)).parts
     try:
         for name in names:

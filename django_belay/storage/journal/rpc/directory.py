@@ -50,7 +50,8 @@ _STATUS_LOCK: Final = "owner.lock"
 _ID_LIMIT_FILE: Final = "ids"
 _DATABASE_FILE: Final = "database.id"
 _OWN_FILES: Final = (
-    "store", "store.*", "run", "importing", "index.sqlite3*", "history.sqlite3*", "database.id", ".gitignore"
+    "store", "store.*", "run", "importing", "index.sqlite3*", "history.sqlite3*", "database.id", ".gitignore",
+    ".store*-finished.sqlite3",
 )  # fmt: skip
 
 
