@@ -16,6 +16,8 @@ from django_belay._platform import permissions, sockets
 from django_belay.conf import JOURNAL
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE
 from django_belay.exceptions import JournalLocked, Unavailable
+from django_belay.management.journal_access import release_idle_owner
+from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc import directory, peer
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connection import Connection, ConnectionLost
@@ -28,10 +30,18 @@ from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from .project import only_sqlite, until
 
 JOBS = """
+from django.core.management import call_command
+
 @job
 def record(value: str) -> None:
     note(value)
 """
+# An owner can take longer than the default timeout to start on a busy machine.
+START_OWNER = (
+    "from shop.jobs import *; from django_belay.db import journal_connection; "
+    "from django_belay.storage.journal.rpc import connector; "
+    "journal_connection.REQUEST_TIMEOUT_S = connector.START_TIMEOUT_S = 100"
+)
 QUERYING_APP = """
 import warnings
 from django.apps import AppConfig
@@ -64,6 +74,11 @@ def owner(journal):
 
 def client_of(journal):
     return closing(RemoteStore(Connector(journal, start=None), timeout_s=30))
+
+
+def count_jobs(journal):
+    with client_of(journal) as client:
+        return len(client.list_jobs(JobFilter(), limit=10))
 
 
 def connect_without_secret(journal):
@@ -175,29 +190,28 @@ def test_readers_do_not_stop_an_owner_from_starting(journal, monkeypatch):
 
 @only_sqlite
 def test_started_owner_is_detached_and_loses_nothing_when_killed(project):
-    project.create(JOBS)
+    project.create(JOBS, migrate=False)
     journal = journal_of(project)
     project.environment[IDLE_EXIT_VARIABLE] = "600"
-    code = "from shop.jobs import *; record.enqueue('a'); print('enqueued'); wait_for('never')"
-    starter = project.start("shell", "-c", code)
-    starter.expect("enqueued")
-    first = psutil.Process(journal.find_owner())
+    # Without migrations there is no outbox, so only the journal has the jobs.
+    starter = project.start(
+        "shell", "-c", f"{START_OWNER}; record.enqueue('a'); print('done'); wait_for('never')"
+    )
+    starter.expect("done")
+    first = psutil.Process(project.until(journal.find_owner))
     starter.ctrl_c()
     starter.wait()
-    project.python("from django.db import transaction\nwith transaction.atomic(): record.enqueue('b')")
-    assert journal.find_owner() == first.pid
+    assert count_jobs(journal) == 1
 
     first.kill()
     until(lambda: not journal.has_owner())
-    command = [sys.executable, "manage.py", "shell", "-c", "from shop.jobs import *; record.enqueue('c')"]
+    command = [sys.executable, "manage.py", "shell", "-c", f"{START_OWNER}; record.enqueue('b')"]
     # This would wait for the new owner to exit if it had inherited the pipes.
     subprocess.run(command, cwd=project.path, env=project.environment, capture_output=True, check=True)
-    assert journal.has_owner()
+    assert count_jobs(journal) == 2
     assert journal.log.read_text("utf-8").count(f"is serving the journal {journal.directory}") == 2
-    project.manage("belay_worker", "--until-empty")
-    assert sorted(project.notes()) == ["a", "b", "c"]
 
-    project.manage("belay_journal", "compact")  # The idle owner makes way.
+    release_idle_owner(journal.store)
     project.until(lambda: not project.processes())
 
 
@@ -208,17 +222,25 @@ def test_database_can_be_recreated_while_served_and_ctrl_c_stops_the_owner(proje
             (project.path / "db.sqlite3").unlink()
             return True
 
-    project.create(JOBS)
+    project.create(JOBS, migrate=False)
     project.write("shop/apps.py", QUERYING_APP)
     server = project.start("belay_journal", "serve")
     server.expect("is serving")
-    project.python("record.enqueue('old')")
+    project.python("call_command('migrate'); record.enqueue('old')")
     project.until(delete_database)
-    project.manage("migrate")
-    code = "from shop.jobs import *; record.enqueue('rejected')"
-    assert "was deleted or replaced" in project.manage("shell", "-c", code, code=1)
-    project.manage("belay_journal", "adopt", "--discard-jobs")
-    project.python("record.enqueue('new')")
+    output = project.python("""
+        from django.db import transaction
+        from django_belay.exceptions import Unavailable
+        call_command("migrate")
+        try:
+            record.enqueue("rejected")
+        except Unavailable as error:
+            print(error)
+        call_command("belay_journal", "adopt", "--discard-jobs")
+        with transaction.atomic():
+            record.enqueue("new")
+    """)
+    assert "was deleted or replaced" in output
     server.ctrl_c()
     assert server.wait() == 0, server.output()
     project.manage("belay_worker", "--until-empty")
@@ -226,10 +248,11 @@ def test_database_can_be_recreated_while_served_and_ctrl_c_stops_the_owner(proje
 
 
 def test_only_the_deployment_check_warns(project):
-    project.create(migrate=False)
+    project.create(JOBS, migrate=False)
     journal_of(project).prepare()
-    assert "no issues" in project.manage("check")
-    assert "belay.W044" in project.manage("check", "--deploy")
+    output = project.python("call_command('check'); call_command('check', deploy=True)")
+    assert output.startswith("System check identified no issues")
+    assert "belay.W044" in output
 
 
 @only_sqlite
