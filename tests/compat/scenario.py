@@ -17,6 +17,8 @@ SINCE_MESSAGES = [release for release in SINCE_STEPS if release.name != "65adb20
 SINCE_OUTBOX = [release for release in SINCE_MESSAGES if release.name != "f8ddcde9"]
 #: The releases that have shared compensations and the other features that the app ``bank`` uses.
 SINCE_1_1 = [release for release in SINCE_OUTBOX if release.name != "b4b24e46"]
+#: The releases that have undos, step limits and the other features that the app ``hotel`` uses.
+SINCE_1_2 = [release for release in SINCE_1_1 if release.name != "c1bdd508"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -594,6 +596,115 @@ BANK_JOBS = """
         ctx.sleep("nap", 3600)
         return messages
 """
+HOTEL_SETTINGS = """
+    INSTALLED_APPS += ["hotel"]
+    BELAY["QUEUES"]["hotel"] = {"limit": 15, "partition": ("input", "name"), "fair": True, "total_limit": 15}
+    BELAY.update(JOB_LOGS=True, RATES={"calls": {"allowed": 1, "period": 3600, "per_key": True}})
+"""
+# Each call of a step's function leaves the note "served LABEL".
+HOTEL_JOBS = """
+    import logging
+    from datetime import date
+    from django.core.exceptions import ValidationError
+    from django_belay import current_step, job, step
+    from django_belay.exceptions import Fail, RetryAfter
+    from depot.models import Parcel
+    from shop.jobs import note, version
+
+    def work(label):
+        note(f"served {label}")
+        return version()
+
+    @step
+    def serve(label: str) -> str:
+        return work(label)
+
+    @step
+    def release(label: str, result: str) -> None:
+        if label == "blocked table" and version() == "old":
+            raise Fail("no answer")
+        work(f"release {label} {result}")
+
+    @step(undo=release)
+    def reserve(label: str) -> str:
+        return work(f"reserve {label}")
+
+    @job(queue="hotel")
+    def stay(ctx, name: str):
+        values = [reserve(f"{name} room"), reserve(f"{name} deposit")]
+        ctx.withdraw_undo(reserve, f"{name} deposit")
+        values.append(reserve(f"{name} table"))
+        ctx.wait_signal("arrived")
+        return values
+
+    @step(undo=serve, undo_unfinished=True, max_attempts=2, backoff=[86400])
+    def order(label: str) -> int:
+        if version() == "old":
+            raise ConnectionError("no answer")
+        return current_step().attempt
+
+    @job(queue="hotel")
+    def retrying(name: str):
+        return order(f"undo {name}")
+
+    @job(queue="hotel")
+    def resumed(ctx):
+        ctx.on_abort(serve, f"apologize {serve('welcome')}")
+        ctx.fail("overbooked")
+
+    @step(rate="calls", rate_key="guest", max_attempts=2)
+    def phone(guest: str) -> str:
+        if work(f"phone {guest}") == "old" and guest == "busy":
+            raise RetryAfter(3600)
+        return version()
+
+    @job(queue="hotel")
+    def throttled():
+        return [phone("free"), phone("free")]
+
+    @job(queue="hotel")
+    def paused():
+        return phone("busy")
+
+    @job(queue="hotel")
+    def snoozed(ctx):
+        logging.getLogger("hotel").warning("logged by %s", version())
+        first = serve("before snoozing")
+        if version() == "old":
+            raise RetryAfter(3600)
+        return [first, ctx.attempt]
+
+    def save(parcel, key: int) -> None:
+        work("save")
+        parcel.pk, parcel.due, parcel._state.adding = key, date(2025, 2, key), False  # It has no table.
+
+    @step
+    def weigh(parcel) -> str:
+        return work("weigh")
+
+    @job(queue="hotel")
+    def restored(ctx):
+        first, second = Parcel(shelf_id=7, weight=1), Parcel(shelf_id=7, weight=2)
+        step(save)(first, 1)
+        ctx.step("second", save, second, 2)
+        ctx.wait_signal("weigh")
+        weighed = weigh(first)  # A replay has restored this argument.
+        ctx.sleep("nap", 3600)
+        return [weighed, *([one.pk, one.due.day] for one in (first, second))]
+
+    @step
+    def validate() -> None:
+        raise ValidationError({"name": ValidationError(work("validate"), code="taken")})
+
+    @job(queue="hotel")
+    def invalid_field(ctx):
+        try:
+            validate()
+        except ValidationError as error:
+            details = [error.message_dict, error.error_dict["name"][0].code]
+        ctx.sleep("nap", 3600)
+        return details
+"""
 
 
 def create(
@@ -604,6 +715,7 @@ def create(
     with_market: bool = True,
     with_depot: bool = True,
     with_bank: bool = True,
+    with_hotel: bool = True,
     **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
@@ -613,7 +725,8 @@ def create(
         + (STUDIO_SETTINGS if with_studio else "")
         + (MARKET_SETTINGS if with_market else "")
         + (DEPOT_SETTINGS if with_depot else "")
-        + (BANK_SETTINGS if with_bank else ""),
+        + (BANK_SETTINGS if with_bank else "")
+        + (HOTEL_SETTINGS if with_hotel else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -633,6 +746,8 @@ def create(
     project.write("depot/lines.txt", "a\nb\nc\nd\n")
     project.write("bank/__init__.py")
     project.write("bank/jobs.py", BANK_JOBS)
+    project.write("hotel/__init__.py")
+    project.write("hotel/jobs.py", HOTEL_JOBS)
     project.environment["VERSION"] = version
 
 

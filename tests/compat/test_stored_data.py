@@ -149,6 +149,29 @@ REPORT_BANK = """
         results[kind] = [one.result(timeout=60) for one in reversed(client.list_jobs(kind=f"bank.{kind}"))]
     print(json.dumps(results))
 """
+RESUME_HOTEL = """
+    for name in ("cancelled", "unfinished"):
+        client.find(f"hotel {name}").cancel()
+    for handle in client.list_jobs(kind="hotel.stay"):
+        if "$forked_from" in handle.job.meta:
+            handle.signal("arrived")
+    [cleanup] = client.list_jobs(kind="$cleanup:hotel.stay", states=["failed"])
+    cleanup.retry()
+"""
+REPORT_HOTEL = """
+    import json
+    from django_belay.db import storage_for_client
+    from django_belay.records.job_log import Tail
+    results = {"rescheduled": client.find("hotel rescheduled").result(timeout=60)}
+    for kind in ("throttled", "paused", "snoozed", "restored", "invalid_field"):
+        results[kind] = client.list_jobs(kind=f"hotel.{kind}")[0].result(timeout=60)
+    for handle in client.list_jobs(kind="hotel.stay"):
+        if "$forked_from" in handle.job.meta:
+            results[handle.job.input["name"]] = handle.result(timeout=60)
+    [log] = storage_for_client().storage.get_logs([client.list_jobs(kind="hotel.snoozed")[0].id])
+    results["log"] = [line.message.text for line in Tail.decode(log).lines]
+    print(json.dumps(results))
+"""
 REPORT_OUTBOX = """
     import json
     from django_belay.db import storage_for_client
@@ -179,6 +202,7 @@ REPORT_OUTBOX = """
 def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
+    with_hotel = release in scenario.SINCE_1_2
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(
         project,
@@ -187,6 +211,7 @@ def test_unfinished_jobs_resume(project, release, name):
         with_market=with_market,
         with_depot=with_depot,
         with_bank=with_bank,
+        with_hotel=with_hotel,
         LEASE_TTL=4,
     )
     if name == "postgres.sql":
@@ -221,6 +246,8 @@ def test_unfinished_jobs_resume(project, release, name):
     if with_bank:
         project.python(RESUME_BANK)
         scenario.work_with_step_defaults(project)
+    if with_hotel:
+        project.python(RESUME_HOTEL)
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
     report = json.loads(project.python(REPORT))
@@ -253,6 +280,8 @@ def test_unfinished_jobs_resume(project, release, name):
         check_depot(project, hashes_bytecode=release.name == "b4b24e46")
     if with_bank:
         check_bank(project)
+    if with_hotel:
+        check_hotel(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
 
@@ -361,6 +390,35 @@ def check_bank(project):
 
     project.until(lambda: len(list_booked()) >= len(expected))
     assert list_booked() == expected
+
+
+def check_hotel(project):
+    assert json.loads(project.python(REPORT_HOTEL)) == {
+        "early": ["old", "old", "old"],
+        "blocked": ["old", "old", "new"],
+        "late": ["old", "old", "new"],
+        "rescheduled": 2,
+        "throttled": ["old", "new"],
+        "paused": "new",
+        "snoozed": ["old", 1],
+        "restored": ["old", [1, 1], [2, 2]],
+        "invalid_field": [{"name": ["old"]}, "taken"],
+        "log": ["logged by old", "logged by new"],
+    }
+    expected = [
+        "apologize old", "phone busy", "phone free", "release blocked table old", "release cancelled room old",
+        "release cancelled table old", "release late table old", "reserve blocked table", "reserve late table",
+        "undo unfinished",
+    ]  # fmt: skip
+
+    def list_served():
+        return [note.removeprefix("served ") for note in project.notes() if note.startswith("served ")]
+
+    project.until(lambda: len(list_served()) >= len(expected))
+    served = list_served()
+    assert sorted(served) == expected
+    for name in ("blocked", "late"):
+        assert served.index(f"release {name} table old") < served.index(f"reserve {name} table")
 
 
 def check_outbox(project):
