@@ -112,6 +112,9 @@ def test_jobs_survive_rotation_and_compaction(journal):
             )
             assert report.reclaimed
             assert report.caught_up_records
+        with pytest.raises(JournalError, match="candidate_limit"):
+            compact(store.journal, now_ms=2, retention=INFINITY, candidate_limit=1)
+        assert len(os.listdir(journal.store / "epochs")) == 1
         store.journal.recheck()
     with opened(journal) as store:
         assert {store.get_job(job_id).input["text"] for job_id in ids} == {TEXT * 80}

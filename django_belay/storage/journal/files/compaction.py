@@ -155,6 +155,7 @@ def compact(
                 _drain(journal, delta_writer, checkpoint)
             except BaseException as error:
                 _abort(journal)
+                stack.close()  # Windows may not delete what is open.
                 remove_candidate(journal.recovered.generation.epochs, name)
                 if isinstance(error, JournalFull):
                     raise journal_error(
