@@ -140,6 +140,7 @@ def test_silent_connections_neither_block_clients_nor_count_as_them(journal, own
             stack.enter_context(connect_without_secret(journal)).sendall(b"x")
         assert owner._server.clients == 0
         stack.enter_context(client_of(journal)).read_cursors()
+        assert len(owner._server._peers) <= 510  # Some builds of Python raise the limit of select().
     assert owner.failure is None
 
 
