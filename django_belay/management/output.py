@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import errno
 import json
 import os
 import sys
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TextIO, TypeVar
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
@@ -41,11 +42,33 @@ class Result(Protocol):
     def as_text(self, action: str) -> str: ...
 
 
+class _StandardOutput(OutputWrapper):
+    """Raises ``BrokenPipeError`` for a closed pipe, which Windows reports as ``EINVAL``."""
+
+    def write(self, *args: Any, **kwargs: Any) -> None:
+        self._call(super().write, *args, **kwargs)
+
+    def flush(self) -> None:
+        self._call(super().flush)
+
+    def _call(self, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        try:
+            method(*args, **kwargs)
+        except OSError as error:
+            if error.errno == errno.EINVAL:
+                raise BrokenPipeError from error
+            raise
+
+
 class PrintingCommand(ParsingCommand):
     """A command that writes its result in the format that ``--format`` selects.
 
     It exits quietly when its output pipe is closed, as in ``belay_jobs list | head``.
     """
+
+    def __init__(self, stdout: TextIO | None = None, *args: Any, **kwargs: Any) -> None:
+        super().__init__(stdout, *args, **kwargs)
+        self.stdout = _StandardOutput(stdout or sys.stdout)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         self.format: str = options.get("format", "text")

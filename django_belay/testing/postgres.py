@@ -258,7 +258,12 @@ def _make_container() -> Any:
 
 
 def _start_embedded(keep_as: str | None) -> PostgresServer:
-    from django_belay.testing import embedded  # Requires fcntl, which Windows lacks.
+    try:
+        from django_belay.testing import embedded
+    except ModuleNotFoundError as error:  # Windows has no fcntl.
+        raise PostgresNotFound(
+            "The embedded PostgreSQL server needs a POSIX system. Set DATABASE_URL to a server's URL."
+        ) from error
 
     try:
         cluster = embedded.start_cluster(keep_as)
