@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
@@ -16,7 +15,7 @@ import pytest
 from django_belay import conf
 from docs import generate
 from tests.integration.repository import examples
-from tests.integration.repository.tutorial import Block, Tutorial, blocks, matches
+from tests.integration.repository.tutorial import Block, Tutorial, blocks, check_tutorials, matches
 from tests.integration.workers import stop_owner
 from tests.prerequisites import ROOT
 
@@ -113,23 +112,10 @@ def test_invalid_code_example_is_detected(tmp_path: Path, block: str, error: str
 def test_tutorial_runs_as_written(tmp_path: Path) -> None:
     tutorial = Tutorial(tmp_path, {**os.environ, "PYTHONUNBUFFERED": "1"})
     try:
-        for page in ("first-job.md", "replay.md", "approval-and-progress.md"):
-            for block in blocks(DOCS / "tutorial" / page):
-                tutorial.follow(block)
-        form = tutorial.request("/episodes/")
-        progress_page = tutorial.request(f"/episodes/{tutorial.job_id}/")
-        (status_url,) = re.findall(r'<progress [^>]*data-url="([^"]+)"', progress_page)
-        status = json.loads(tutorial.request(status_url))
-        submitted = tutorial.request("/episodes/", {"title": "Second"})
+        check_tutorials(tutorial)
         check_that_the_test_finds_each_mistake(tutorial)
     finally:
         stop_owner(tmp_path / "db.sqlite3.belay")
-    assert "belay.W" not in tutorial.output
-    assert tutorial.output.count("which is expensive") == 1
-    assert tutorial.output.count("mixing intro") == 1
-    assert status == {"state": "succeeded", "finished": True, "published": {"done": 4, "total": 4}}
-    assert 'name="title"' in form
-    assert "<progress" in submitted
 
 
 def check_that_the_test_finds_each_mistake(tutorial: Tutorial) -> None:

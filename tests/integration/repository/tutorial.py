@@ -83,8 +83,7 @@ class Tutorial:
 
     def request(self, url: str, data: dict[str, str] | None = None) -> str:
         """Get a page of the project as a superuser, or post ``data`` to it, and return the response body."""
-        code = _REQUEST.format(url=url, data=data)
-        output = self._run(shlex.join(["python", "manage.py", "shell", "--command", code]))
+        output = self._run_code(_REQUEST.format(url=url, data=data))
         status, body = json.loads(re.findall(r"^response: (.*)$", output, re.M)[0])
         assert status == 200, output
         return str(body)
@@ -96,6 +95,9 @@ class Tutorial:
         text = block.text + before if block.at == "top" else f"{before}\n{block.text}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
+
+    def _run_code(self, code: str) -> str:
+        return self._run(shlex.join(["python", "manage.py", "shell", "--command", code]))
 
     def _run(self, line: str) -> str:
         words = shlex.split(line)
@@ -144,6 +146,24 @@ class Tutorial:
             os.killpg(server.pid, signal.SIGINT)
             assert server.wait(TIMEOUT_S) == 0, log.read_text()
         return log.read_text()
+
+
+def check_tutorials(tutorial: Tutorial) -> None:
+    """Follow the three tutorials, and visit the pages of the resulting project."""
+    for page in ("first-job.md", "replay.md", "approval-and-progress.md"):
+        for block in blocks(ROOT / "docs" / "tutorial" / page):
+            tutorial.follow(block)
+    form = tutorial.request("/episodes/")
+    progress_page = tutorial.request(f"/episodes/{tutorial.job_id}/")
+    (status_url,) = re.findall(r'<progress [^>]*data-url="([^"]+)"', progress_page)
+    status = json.loads(tutorial.request(status_url))
+    submitted = tutorial.request("/episodes/", {"title": "Second"})
+    assert "belay.W" not in tutorial.output
+    assert tutorial.output.count("which is expensive") == 1
+    assert tutorial.output.count("mixing intro") == 1
+    assert status == {"state": "succeeded", "finished": True, "published": {"done": 4, "total": 4}}
+    assert 'name="title"' in form
+    assert "<progress" in submitted
 
 
 def matches(expected: str, output: str) -> bool:
