@@ -31,6 +31,7 @@ AFFECTED_SUITES = {
     "tests/compat/*": "processes",
     "tests/platforms/*": "platforms",
     "tests/projects/*": "processes projects celery",
+    "tests/windows/*": "",
     "*.md": "",
     ".*": "",
 }
@@ -45,7 +46,7 @@ def list_changed_files(base: str) -> list[str]:
 
 
 def is_test_module(path: str) -> bool:
-    return fnmatch(path, "tests/*/test_*.py")
+    return fnmatch(path, "tests/*/test_*.py") and not path.startswith("tests/windows/")
 
 
 def affects(path: str, suite: str) -> bool:

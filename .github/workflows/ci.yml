@@ -40,6 +40,32 @@ jobs:
       - name: Run the slower suites
         run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
 
+  windows:
+    name: Windows, Python ${{ matrix.python }}
+    runs-on: windows-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - name: Start the runner's PostgreSQL server
+        run: Get-Service postgresql* | Set-Service -StartupType Manual -PassThru | Start-Service
+      - run: python -m venv .venv
+      - run: .venv/Scripts/python -m pip install . -r tests/windows/requirements.txt -c constraints.txt
+      - run: .venv/Scripts/pytest tests/windows
+        env:
+          # The runner image's documented account.
+          DATABASE_URL: postgresql://postgres:root@127.0.0.1:5432/postgres
+
   static:
     name: Linters, manual and distributions
     runs-on: ubuntu-24.04

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 import secrets
 import shutil
@@ -22,7 +23,7 @@ from .project import ROOT, WINE_NOISE
 
 VERSION = "3.12"
 CACHE = (ROOT / ".venv" / "windows").resolve()
-PYTHON, PACKAGES, PREFIX = CACHE / f"python{VERSION}", CACHE / f"packages{VERSION}", CACHE / "wine"
+PYTHON, PREFIX = CACHE / f"python{VERSION}", CACHE / "wine"
 
 
 def windows_path(path: Path) -> str:
@@ -41,7 +42,8 @@ def wine(*command: str | Path, **variables: str) -> int:
         "WINEPREFIX": str(PREFIX),
         "WINEDEBUG": "-all",
         # With winedevice.exe, each stat() asks it for the volume, and Python starts 2.5 times more slowly.
-        "WINEDLLOVERRIDES": "mscoree,mshtml,winedevice.exe,winemenubuilder.exe=",
+        # With wbemprox, the WMI query of platform.uname() crashes Wine 8.
+        "WINEDLLOVERRIDES": "mscoree,mshtml,wbemprox,winedevice.exe,winemenubuilder.exe=",
         "WINEPATH": windows_path(PYTHON / "Library" / "bin"),
     }
     # Start Wine's services first, or they would inherit the pipe below and keep it open.
@@ -79,30 +81,31 @@ def install_python() -> None:
         )
 
 
-def install_packages() -> None:
-    """Install the dependencies if they changed. Unlike pip, uv can evaluate another platform's markers."""
+def install_packages() -> Path:
+    """Return a directory with the dependencies. Unlike pip, uv can evaluate another platform's markers."""
     requirements, constraints = ROOT / "tests/windows/requirements.txt", ROOT / "constraints.txt"
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    wanted = "\n".join([*dependencies, requirements.read_text(), constraints.read_text()])
-    stamp = PACKAGES / "installed.txt"
-    if stamp.exists() and stamp.read_text() == wanted:
-        return
+    wanted = "\n".join([VERSION, *dependencies, requirements.read_text(), constraints.read_text()])
+    directory = CACHE / f"packages-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
+    if (directory / "complete").exists():
+        return directory
     uv = ROOT / ".venv/uv/bin/uv"
     if not uv.exists():
         run(sys.executable, "-m", "venv", uv.parents[1])
         run(uv.with_name("pip"), "install", "uv")
-    target = [f"--target={PACKAGES}", "--python-platform=windows", f"--python-version={VERSION}"]
+    target = [f"--target={directory}", "--python-platform=windows", f"--python-version={VERSION}"]
     packages = ["-r", requirements, "-c", constraints, *dependencies]
-    run(uv, "pip", "install", "-q", "--exact", f"--python={sys.executable}", *target, *packages)
-    stamp.write_text(wanted)
+    run(uv, "pip", "install", "-q", f"--python={sys.executable}", *target, *packages)
+    (directory / "complete").touch()
+    return directory
 
 
-def create_environment(path: Path) -> Path:
+def create_environment(path: Path, packages: Path) -> Path:
     """Create a virtual environment with the wheel and the cached dependencies, and return its interpreter."""
     if wine(PYTHON / "python.exe", "-m", "venv", "--without-pip", windows_path(path)):
         sys.exit("Could not create a virtual environment under Wine.")
     site_packages = path / "Lib" / "site-packages"
-    (site_packages / "cached.pth").write_text(f"import site; site.addsitedir({windows_path(PACKAGES)!a})\n")
+    (site_packages / "cached.pth").write_text(f"import site; site.addsitedir({windows_path(packages)!a})\n")
     run(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={path}")
     with zipfile.ZipFile(*path.glob("*.whl")) as wheel:
         wheel.extractall(site_packages)
@@ -134,9 +137,9 @@ def main(arguments: list[str]) -> int:
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         install_python()
-        install_packages()
+        packages = install_packages()
     with tempfile.TemporaryDirectory(prefix="belay-wine-") as directory:
-        python = create_environment(Path(directory, "Zoë venv"))
+        python = create_environment(Path(directory, "Zoë venv"), packages)
         if arguments[:1] == ["--python"]:
             return wine(python, *arguments[1:])
         if not any(argument.startswith("tests/") for argument in arguments):
