@@ -92,7 +92,7 @@ def enqueues(ctx, remaining: int) -> None:
         enqueues.using(queue="mail" if remaining % 2 else "ai").enqueue(remaining - 1)
 
 
-@job(kind="drain.on_commit", backoff=3600)
+@job(kind="drain.on_commit", backoff=lambda *_: 3600)
 def calls_back(ctx, error: str = "") -> None:
     def callback() -> None:
         ran.append("committed")
