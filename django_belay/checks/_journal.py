@@ -23,7 +23,7 @@ from django_belay.db.outbox.steps import NEEDS_OUTBOX
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
+from django_belay.storage.journal.rpc.trust import ROOT, is_trusted
 from django_belay.utils.masking import mask_secrets
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
@@ -164,5 +164,5 @@ def _find_directory_problem(directory: Path) -> str | None:
     if not existing.is_dir():
         return f"{existing} is not a directory"
     if not os.access(existing, os.W_OK | os.X_OK):
-        return f"{existing} is not writable by the current user (uid {files.user_id()})"
+        return f"{existing} is not writable by the current user ({permissions.describe_user()})"
     return None

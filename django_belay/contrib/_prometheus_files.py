@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 
 from django_belay._compat.prometheus import rename_process
-from django_belay._platform import processes
+from django_belay._platform import files, processes
 
 
 def reuse_metric_files() -> None:
@@ -88,11 +88,9 @@ def _acquire(directory: Path, name: str) -> int:
     Raises:
         BlockingIOError: A running process holds the name.
     """
-    import fcntl  # not available on Windows, where the metrics view imports this module
-
     lock = os.open(directory / f"{name}.lock", os.O_RDWR | os.O_CREAT, 0o666)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        files.lock(lock, wait=False)
         _remove_gauges(directory, name)
     except BaseException:
         os.close(lock)

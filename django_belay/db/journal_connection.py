@@ -167,7 +167,7 @@ def start_detached(options: conf.JournalOptions) -> subprocess.Popen[bytes]:
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            env={**child_environment(), _OWNER_VARIABLE: "1", "PYTHONIOENCODING": "utf-8:surrogateescape"},
+            env={**child_environment(), _OWNER_VARIABLE: "1"},
         )
     finally:
         os.close(log)

@@ -76,7 +76,7 @@ def serve(
     _disable_full_collections()
     processes.on_child_exit(OrphanReaper().reap)
     if not files.CAN_REPLACE_OPEN_FILES:
-        connections.close_all()  # After a query at startup, the SQLite database could not be deleted.
+        connections.close_all()  # An open connection would keep users from deleting the SQLite database.
     with owner:
         if early_owner is None:
             owner.start()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from django_belay import approvals
 from django_belay._api.fork import prepare_fork
+from django_belay._platform import processes
 from django_belay.contract.money import Budget, format_amount, to_dollars
 from django_belay.exceptions import BelayError
 from django_belay.explanation.advice import Advice, Suggestion
@@ -58,10 +58,10 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
         case "signal":
             for signal in list_sendable_signals(facts)[:MAX_LISTED]:
                 purpose = "Send the signal. Add its payload as JSON, if it has one."
-                yield purpose, f"belay_signal send {job.pk} {shlex.quote(signal)}"
+                yield purpose, f"belay_signal send {job.pk} {processes.quote(signal)}"
         case "review_approval":
             for request in approvals.pending(job.pk)[:MAX_LISTED]:
-                options = f'{job.pk} --request {shlex.quote(request.id)} --by "$(whoami)"'
+                options = f"{job.pk} --request {processes.quote(request.id)} --by {processes.quote_user()}"
                 if request.form_name:
                     yield (
                         "List the form's fields, to set them with --field.",
@@ -76,7 +76,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
         case "open_workflow":
             yield (
                 "List the jobs of its workflow.",
-                f"belay_jobs list --workflow {shlex.quote(str(job.workflow_id))}",
+                f"belay_jobs list --workflow {processes.quote(str(job.workflow_id))}",
             )
         case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
             yield from _list_retry(suggestion)
@@ -132,7 +132,7 @@ def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator
         return
     words = [f"{PROGRAM} belay_jobs fork {job.pk}"]
     if point is not None:
-        words.append(f"--from-step{'=' if point.startswith('-') else ' '}{shlex.quote(point)}")
+        words.append(f"--from-step{'=' if point.startswith('-') else ' '}{processes.quote(point)}")
     if suggestion.force:
         words.append("--force")
     if replace:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-import errno
 import json
 import os
 import sys
@@ -19,6 +18,7 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.waits import list_awaited_names
+from django_belay._platform import files
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Job
@@ -55,8 +55,8 @@ class _StandardOutput(OutputWrapper):
         try:
             method(*args, **kwargs)
         except OSError as error:
-            if error.errno == errno.EINVAL:
-                raise BrokenPipeError from error
+            if error.errno == files.CLOSED_PIPE:
+                raise BrokenPipeError(*error.args) from error
             raise
 
 

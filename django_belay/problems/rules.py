@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterator
 from datetime import UTC, timedelta
 from typing import Any, Final
@@ -15,6 +14,7 @@ from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_duration, format_number, format_seconds
+from django_belay._platform import processes
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 from django_belay.exceptions import BelayError
@@ -184,7 +184,7 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                     )
                 else:
                     text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
-                kind, argument = _name(report.name), shlex.quote(_name(report.name))
+                kind, argument = _name(report.name), processes.quote(_name(report.name))
                 message = text % {
                     "id": job_id,
                     "kind": kind,

@@ -16,6 +16,10 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 #: Whether a file or directory can be replaced or deleted while it is open.
 CAN_REPLACE_OPEN_FILES = True
+#: The errors of renaming or deleting a file that is open.
+IN_USE_ERRORS: tuple[type[OSError], ...] = ()
+#: The error number of a write to a pipe that has no reader.
+CLOSED_PIPE = errno.EPIPE
 #: Whether a child process can inherit a lock.
 CAN_SHARE_LOCKS = True
 #: Whether SQLite keeps working with a file that has been unlinked. Apple's SQLite rejects such files.
@@ -170,7 +174,9 @@ def exchange(directory_fd: int, one: str, other: str) -> None:
     _rename(directory_fd, one, directory_fd, other, _RENAME_EXCHANGE)
 
 
-def keep_open(fds: Sequence[int], directory_fd: int, old: str, new: str) -> AbstractContextManager[None]:
+def reopen_after_rename(
+    fds: Sequence[int], directory_fd: int, old: str, new: str
+) -> AbstractContextManager[None]:
     """Return a context for renaming the directory ``old`` to ``new`` while ``fds`` are open in it.
 
     Windows reopens them for reading, without their locks. After an error, they can only be closed.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -78,6 +79,16 @@ def is_in_session(pid: int) -> bool:
 def wait_for_status(process: subprocess.Popen[bytes]) -> int:
     """Wait for a process, and return what ``os.system()`` would."""
     return os.waitpid(process.pid, 0)[1]
+
+
+def quote(argument: str) -> str:
+    """Quote an argument of a command that the user may paste into a shell."""
+    return shlex.quote(argument)
+
+
+def quote_user() -> str:
+    """Return the argument that names the user in such a command."""
+    return '"$(whoami)"'
 
 
 def read_environment() -> dict[str, str]:

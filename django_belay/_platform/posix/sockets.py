@@ -19,8 +19,6 @@ from django_belay._platform.posix import files
 from django_belay.exceptions import Unavailable
 
 SUFFIX: Final = ".sock"
-#: What the file system must support for :func:`listen`.
-REQUIREMENT: Final = "Unix sockets"
 #: How many connections a selector can watch.
 MAX_CONNECTIONS: Final = sys.maxsize
 # sun_path holds 108 bytes on Linux and 104 elsewhere, including the terminating NUL.

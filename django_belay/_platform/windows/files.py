@@ -21,6 +21,8 @@ from ctypes import wintypes
 assert sys.platform == "win32"  # Makes mypy skip this module on other platforms.
 
 CAN_REPLACE_OPEN_FILES = False
+IN_USE_ERRORS = (PermissionError,)
+CLOSED_PIPE = errno.EINVAL
 CAN_SHARE_LOCKS = False
 CAN_UNLINK_OPEN_DATABASE = False
 
@@ -174,7 +176,7 @@ def exchange(directory_fd: int, one: str, other: str) -> None:
 
 
 @contextmanager
-def keep_open(fds: Sequence[int], directory_fd: int, old: str, new: str) -> Iterator[None]:
+def reopen_after_rename(fds: Sequence[int], directory_fd: int, old: str, new: str) -> Iterator[None]:
     # A directory cannot be renamed while anything in it is open. The null device reserves the descriptors.
     before, after = _join(directory_fd, old), _join(directory_fd, new)
     paths = {fd: after + _path(fd).removeprefix(before) for fd in fds}

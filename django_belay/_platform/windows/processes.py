@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import msvcrt
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -73,7 +74,8 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
 
 
 def start_detached(command: Sequence[str], *, env: Mapping[str, str], **options: Any) -> Popen:
-    env = {**env, _SESSION_VARIABLE: secrets.token_hex(8)}
+    # Its output goes to a log, which is read as UTF-8.
+    env = {**env, _SESSION_VARIABLE: secrets.token_hex(8), "PYTHONIOENCODING": "utf-8:surrogateescape"}
     return Popen(command, env=env, creationflags=subprocess.CREATE_NO_WINDOW, **options)
 
 
@@ -139,20 +141,37 @@ def wait_for_status(process: subprocess.Popen[bytes]) -> int:
     return process.wait()
 
 
+def quote(argument: str) -> str:
+    # Both cmd.exe and PowerShell take double quotes, but no escapes work in both. They reject the placeholder.
+    if re.search(r'["“”„$`%!]|\\$', argument) or not argument.isprintable():
+        return "<<NAME>>"
+    return f'"{argument}"'
+
+
+def quote_user() -> str:
+    return quote(os.getlogin())
+
+
 def read_environment() -> dict[str, str]:
     return dict(psutil.Process().environ())
 
 
 def _terminate(root: int) -> None:
     """Signal the first process of a tree that handles SIGTERM. If none does, kill them all."""
+    if _send_sigterm(root):  # Listing the tree is slow, and a late signal would count as a second one.
+        return
     tree = _list_tree(root)
-    for pid in tree:
-        if event := _kernel32.OpenEventW(_EVENT_MODIFY_STATE, False, _TERMINATE_EVENT.format(pid=pid)):
-            _kernel32.SetEvent(HANDLE(event))
-            _kernel32.CloseHandle(HANDLE(event))
-            return
-    for pid in tree:
-        _kill(pid)
+    if not any(map(_send_sigterm, tree)):
+        for pid in tree:
+            _kill(pid)
+
+
+def _send_sigterm(pid: int) -> bool:
+    """Signal a process if it handles SIGTERM, and return whether it does."""
+    if event := _kernel32.OpenEventW(_EVENT_MODIFY_STATE, False, _TERMINATE_EVENT.format(pid=pid)):
+        _kernel32.SetEvent(HANDLE(event))
+        _kernel32.CloseHandle(HANDLE(event))
+    return bool(event)
 
 
 def _kill(pid: int) -> None:

@@ -25,7 +25,6 @@ from django_belay._platform.windows import files
 assert sys.platform == "win32"
 
 SUFFIX: Final = ".port"
-REQUIREMENT: Final = "file locks"
 MAX_CONNECTIONS: Final = 500  # select() takes 512 sockets.
 
 _HOST: Final = "127.0.0.1"

@@ -14,7 +14,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from itertools import islice
-from pathlib import PosixPath
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -32,7 +32,7 @@ MAX_BYTES: Final = 1_000
 MAX_VALUE_BYTES: Final = 80
 MAX_ITEMS: Final = 5
 MAX_DEPTH: Final = 2
-_SCALARS: Final = (type(None), bool, float, Decimal, UUID, date, datetime, time, timedelta, PosixPath)
+_SCALARS: Final = (type(None), bool, float, Decimal, UUID, date, datetime, time, timedelta, type(Path()))
 
 
 def log_failure(

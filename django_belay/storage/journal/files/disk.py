@@ -211,7 +211,7 @@ def rename_new(directory: Directory, old: str, new: str, point: str, *, opened: 
     """
     with (
         failpoints.step("rename", point, directory.child(old), target=directory.child(new)),
-        files.keep_open([file.fd for file in opened], directory.fd, old, new),
+        files.reopen_after_rename([file.fd for file in opened], directory.fd, old, new),
     ):
         files.rename_noreplace(directory.fd, old, directory.fd, new)
 

@@ -191,7 +191,7 @@ class Indexer:
         self._close_file()
         try:
             remove(self._path)
-        except PermissionError:  # Windows cannot delete a file that a reader has open. Rebuild it in place.
+        except files.IN_USE_ERRORS:  # A reader has it open, so rebuild it in place.
             self._missed = self._watermark = None
         else:
             logger.warning("Rebuilding the inspection index %s: %s", self._path, reason)

@@ -38,7 +38,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
 from django_belay.storage.journal.store.ids import IDS_PER_S
 
-from .peer_credentials import ROOT, is_trusted
+from .trust import ROOT, is_trusted
 
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
@@ -374,7 +374,7 @@ class JournalDirectory:
     def open_log(self) -> int:
         """Rotate the owner's log if it's too large, and return a file descriptor that appends to it."""
         self.prepare()
-        with contextlib.suppress(FileNotFoundError, PermissionError):  # Windows cannot rename an open file.
+        with contextlib.suppress(FileNotFoundError, *files.IN_USE_ERRORS):
             if self.log.stat().st_size > LOG_BYTES:
                 self.log.replace(self.log.with_name("owner.log.1"))
         fd = disk.open_or_create(self.log, os.O_WRONLY | os.O_APPEND)
@@ -417,7 +417,7 @@ class StartupStatus:
     def clear(self) -> None:
         """Remove the status. Safe to call more than once."""
         if self._lock is not None:
-            with contextlib.suppress(PermissionError):  # On Windows, while a client is reading it.
+            with contextlib.suppress(*files.IN_USE_ERRORS):  # A client may be reading it.
                 (self._run / _STATUS_FILE).unlink(missing_ok=True)
             self._lock.close()
             self._lock = None

@@ -13,7 +13,7 @@ from django_belay._version import __version__
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.store.memory import Profile
 
-from .peer_credentials import is_trusted
+from .trust import is_trusted
 
 #: Changing this would reject every released process. To extend the format, add an operation, or append an
 #: optional field after the "+" in ``store/layouts.py``.

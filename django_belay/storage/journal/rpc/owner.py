@@ -14,7 +14,6 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final, Literal, Protocol, Self
 
-from django_belay._platform import sockets
 from django_belay.exceptions import JournalError, JournalFull
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.files.filesystem import Durability
@@ -302,7 +301,7 @@ class Owner:
         except OSError as error:
             raise JournalError(
                 f"Could not create the socket {self.journal_dir.socket}: {error.strerror}. "
-                f"Check that its directory is writable and that its file system supports {sockets.REQUIREMENT}.",
+                f"Check that its directory is writable and that its file system supports sockets and locks.",
                 path=str(self.journal_dir.socket),
             ) from error
 
