@@ -98,8 +98,20 @@ def test_locks_exclude_each_other_but_not_reads_or_writes(tmp_path):
         assert files.pwrite(other, b"a\n\x1a", 1) == 3
         assert (files.pread(one, 9, 0), files.pread(one, 9, 4)) == (b"\0a\n\x1a", b"")
         waiting = pool.submit(files.lock, other)
+        with pytest.raises(TimeoutError):
+            waiting.result(0.2)
         first.close()
         waiting.result()
+
+
+def test_rename_waits_for_a_reader(tmp_path):
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.write_text("text")
+    with ThreadPoolExecutor() as pool, old.open():
+        waiting = pool.submit(files.replace, old, new)
+        with pytest.raises(TimeoutError):
+            waiting.result(0.2)
+    assert new.read_text() == "text"
 
 
 def test_jobs_survive_rotation_and_compaction(journal):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 
@@ -165,7 +166,7 @@ def check_admin(project, greeted, failed, asking):
 def check_commands(project, greeted, failed, asking):
     data = json.dumps({"name": NAME}, ensure_ascii=False)
     project.write("välue.json", data)
-    expected = {
+    expected = {  # Each command must succeed, and print the text if there is one.
         "check --database default": "System check",
         "makemigrations --check": "No changes",
         f"belay_enqueue shop.greet --input '{data}'": "ready",
@@ -193,8 +194,10 @@ def check_commands(project, greeted, failed, asking):
 
 
 @only_postgresql
+@pytest.mark.skipif("BELAY_LINUX_PYTHON" in os.environ, reason="Wine 8 cannot load Pydantic.")
 def test_mcp_server(project):
-    mcp = pytest.importorskip("mcp", reason="Wine 8 cannot load Pydantic.", exc_type=ImportError)
+    import mcp
+
     project.write("urls.py", URLS)
     project.create(JOBS, SETTINGS)
     project.python(ENQUEUE)

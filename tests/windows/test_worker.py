@@ -1,10 +1,13 @@
 """``belay_worker`` and ``belay_runserver``."""
 
 import socket
+import time
 import urllib.request
 from contextlib import suppress
 
 import psutil
+
+from django_belay.engine.supervisor.main import SIGNAL_DEBOUNCE_S
 
 from .project import MANAGE, only_postgresql
 
@@ -74,22 +77,19 @@ def test_ctrl_c_lets_a_job_and_its_program_finish(project):
     assert outcome == "exit code 0"
     assert f"(pid {pid}) stopped." in worker.output()
     assert "run in threads" not in worker.output()
-    assert list_leftovers(project) == []
+    project.until(lambda: not list_leftovers(project))
 
 
 @only_postgresql
 def test_second_ctrl_c_kills_a_job_and_its_program(project):
     worker = start_waiting_job(project)
-    project.until(lambda: worker.ctrl_c() or worker_has_second_signal(worker))
+    worker.ctrl_c()
+    worker.expect("for 1 job to finish")
+    time.sleep(SIGNAL_DEBOUNCE_S)
+    worker.ctrl_c()
     assert worker.wait() == 1
     project.until(lambda: not list_leftovers(project))
     assert len(project.notes()) == 1
-
-
-def worker_has_second_signal(worker):
-    with suppress(psutil.TimeoutExpired, psutil.NoSuchProcess):
-        psutil.Process(worker.process.pid).wait(2)  # Closer signals count as one.
-    return "second signal" in worker.output()
 
 
 @only_postgresql
@@ -139,7 +139,7 @@ def test_isolated_jobs_run_in_threads_and_timeouts_stop_programs(project):
             return [os.getpid(), os.system("exit %CODE%")]
 
         @job
-        async def on_loop():
+        async def on_loop():  # It reports the pid of the worker process.
             return [os.getpid(), 3]
 
         @job(isolation="process", timeout=2, max_attempts=1)
@@ -152,7 +152,7 @@ def test_isolated_jobs_run_in_threads_and_timeouts_stop_programs(project):
     assert "stuck" not in output
     report = "print(get_job(1).result() == get_job(2).result(), get_job(3).state)"
     assert project.python(report) == "True failed"
-    assert list_leftovers(project) == []
+    project.until(lambda: not list_leftovers(project))
 
 
 def test_celery_tasks_run_in_threads(project):

@@ -142,7 +142,7 @@ def wait_for_status(process: subprocess.Popen[bytes]) -> int:
 
 
 def quote(argument: str) -> str:
-    # Both cmd.exe and PowerShell take double quotes, but no escapes work in both. They reject the placeholder.
+    # cmd.exe and PowerShell escape these characters differently, so the user must quote such a name.
     if re.search(r'["“”„$`%!]|\\$', argument) or not argument.isprintable():
         return "<<NAME>>"
     return f'"{argument}"'

@@ -174,7 +174,7 @@ class Connector:
             return Unavailable(
                 f"Permission to connect to the journal at {directory} was denied, and this process runs as user "
                 f"{permissions.describe_user()}. Run it as the user that {self.journal_dir.run} belongs to, and check that "
-                "this user can access the directory."
+                "this user can access the directory (mode 0700 on POSIX)."
             )
         if not isinstance(connect_error, NOT_LISTENING):
             return Unavailable(

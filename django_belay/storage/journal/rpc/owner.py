@@ -301,7 +301,7 @@ class Owner:
         except OSError as error:
             raise JournalError(
                 f"Could not create the socket {self.journal_dir.socket}: {error.strerror}. "
-                f"Check that its directory is writable and that its file system supports sockets and locks.",
+                "Check that its directory is writable and on a local file system.",
                 path=str(self.journal_dir.socket),
             ) from error
 
