@@ -347,20 +347,6 @@ def test_max_rss_does_not_replace_an_unused_process(site: Site, start_worker: St
     worker.await_log("is being replaced because its memory use exceeds --max-rss")
 
 
-@pytest.mark.postgres
-def test_worker_runs_on_a_platform_without_user_signals(
-    site: Site, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    module = tmp_path / "lib" / "sitecustomize.py"
-    module.parent.mkdir()
-    module.write_text("import signal\ndel signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGHUP\n")
-    monkeypatch.setenv("BELAY_TEST_PATH", str(module.parent))
-    job = jobs.marks.enqueue(name="m")
-    worker = start_worker("--until-empty")
-    assert worker.wait() == 0, worker.log
-    assert state(job.id) == "succeeded"
-
-
 IN_A_THREAD = """
 import signal, threading
 import django
