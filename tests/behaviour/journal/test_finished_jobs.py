@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType
 from unittest import mock
 
 import pytest
@@ -117,11 +117,11 @@ def test_file_has_no_name_and_is_closed_with_the_store(journal_store: JournalSto
 def test_file_that_a_crash_left_is_replaced(
     journal_store: JournalStore, own_journal: Callable[[], JournalStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only on macOS does the file keep its name while it is open."""
+    """Only on macOS and Windows does the file keep its name while it is open."""
     path = get_file(journal_store)
     journal_store.close()
     path.write_bytes(b"left over")
-    monkeypatch.setattr(projection, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(projection.files, "CAN_UNLINK_OPEN_DATABASE", False)
     store = own_journal()
     assert path.read_bytes().startswith(b"SQLite")
     assert path.stat().st_mode & 0o777 == 0o600
