@@ -81,11 +81,13 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
 @checks.register("belay", deploy=True)
 def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
     """Report an unsuitable platform, or else the journal's durability risks, for ``check --deploy``."""
+    config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if not IS_FOR_PRODUCTION:
+        # With PostgreSQL, the workers may run elsewhere, so ``--fail-level WARNING`` must pass.
+        level = checks.INFO if config.journal is None else checks.WARNING
         message = "django_belay supports Windows for development, not for production."
         hint = "Run workers and journals on Linux. If this machine only enqueues jobs in PostgreSQL, silence this check."
-        return [checks.Warning(message, hint=hint, id="belay.W044")]
-    config, _problems = conf.read(getattr(settings, "BELAY", {}))
+        return [checks.CheckMessage(level, message, hint=hint, id="belay.W044")]
     if config.journal is None:
         return []
     from django_belay.checks._journal import check_deployment

@@ -256,6 +256,14 @@ def test_only_the_deployment_check_warns(project):
     assert "belay.W044" in output
 
 
+def test_strict_deployment_check_fails_only_for_a_journal(project, database):
+    project.create(JOBS, migrate=False)
+    code = 1 if database == "sqlite" else 0
+    assert "belay.W044" in project.manage(
+        "check", "--deploy", "--tag=belay", "--fail-level=WARNING", code=code
+    )
+
+
 @only_sqlite
 def test_directory_with_other_files_keeps_its_permissions_and_is_reported(project, journal):
     create_shared_directory(journal.directory)
