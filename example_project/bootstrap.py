@@ -13,7 +13,6 @@ interrupted installation is rebuilt from scratch. A file lock prevents concurren
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -29,6 +28,14 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NoReturn
+
+if sys.platform == "win32":
+    sys.exit(
+        "This command needs Linux or macOS. On Windows, follow docs/tutorial/first-job.md, "
+        'or see "Windows tests" in CONTRIBUTING.md.'
+    )
+
+import fcntl
 
 ROOT = Path(__file__).resolve().parent.parent
 CONSTRAINTS = ROOT / "constraints.txt"  # The locked version of every dependency.

@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 import sysconfig
 from urllib.request import ProxyHandler, build_opener
 
@@ -62,3 +64,13 @@ def test_advice_for_powershell_keeps_the_quotes(project):
     project.write("enqueue.ps1", line.replace("--input", "--% --input"))
     command = project.start_program("powershell -NoProfile -ExecutionPolicy RemoteSigned -File enqueue.ps1")
     assert (command.wait(), command.output()) == (0, '{"recording": "interview.wav"}\n')
+
+
+@only_sqlite
+@pytest.mark.parametrize("module", ["example_project", "example_project.bootstrap", "tests"])
+def test_commands_of_the_clone_refer_to_the_tutorial(module):
+    result = subprocess.run(
+        [sys.executable, "-m", module], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 1
+    assert "docs/tutorial/first-job.md" in result.stderr
