@@ -111,6 +111,7 @@ def test_rename_waits_for_a_reader(tmp_path):
         waiting = pool.submit(files.replace, old, new)
         with pytest.raises(TimeoutError):
             waiting.result(0.2)
+    waiting.result()
     assert new.read_text() == "text"
 
 

@@ -1,6 +1,6 @@
 """Access to a journal from several processes.
 
-One process, the journal owner, opens the store and serves it on a Unix socket (``owner``, ``server``).
+One process, the journal owner, opens the store and serves it on a local socket (``owner``, ``server``).
 All other processes send their storage calls to the owner (``client``).
 """
 
