@@ -96,6 +96,7 @@ class AdminTab:
         """Assert that axe-core finds no serious accessibility violations within an element."""
         if not AXE.is_file():
             missing_tool(self._config, f"{AXE} is missing. Run: npm install --prefix .venv/npm axe-core@4")
+        self.page.wait_for_load_state()
         self.page.add_script_tag(path=str(AXE))
         results = self.page.evaluate("root => axe.run(root, {resultTypes: ['violations']})", selector)
         serious = [

@@ -37,6 +37,7 @@ def select_all(tab: AdminTab, action: str) -> Any:
     page.locator("select[name=action]").select_option(action)
     page.get_by_role("button", name="Go").click()
     page.locator(".submit-row").wait_for()
+    page.wait_for_load_state()
     return page
 
 
@@ -101,6 +102,7 @@ def test_logout_interrupts_action(
     page = select_all(tab, "retry")
     page.get_by_role("button", name="Retry").click()
     page.get_by_text("The action was interrupted.").wait_for()
+    page.wait_for_load_state()
     assert page.get_by_role("button", name="Continue").is_visible()
     tab.assert_accessible()
     assert [row.state for row in client.list_jobs(ids=failed_ids)] == ["failed"] * 2 + ["ready"] * 3

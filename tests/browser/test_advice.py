@@ -33,6 +33,7 @@ def test_job_continues_after_its_compensations(tab):
     tab.assert_accessible()
     page.get_by_role("button", name="Continue after compensations").click()
     page.get_by_text("Continue only if").wait_for()
+    page.wait_for_load_state()
     assert page.get_by_text("When it stopped, it ran do.").is_visible()
     tab.assert_accessible()
     page.get_by_role("button", name="Retry 1 job").click()
@@ -61,6 +62,7 @@ def test_fork_lists_its_repeats_before_it_starts(tab):
     page.get_by_label("Run again from").select_option("do#1")
     page.get_by_role("button", name="Fork 1 job").click()
     page.get_by_text("confirm again").wait_for()
+    page.wait_for_load_state()
     assert page.locator("#belay-repeats li").all_text_contents() == [
         "step do#1 (not undone)",
         "wait for signal go",

@@ -36,6 +36,7 @@ def test_retry_only_the_smtp_failures_without_javascript(open_tab: Callable[...,
     page.get_by_text("whose last error is “smtplib.SMTPRecipientsRefused”").wait_for()
     page.get_by_role("button", name="Retry 3 jobs").click()
     page.get_by_text("3 jobs were retried.").wait_for()
+    page.wait_for_load_state()
     assert page.url.endswith("/failure/?queue=default")
     assert page.get_by_role("checkbox", name="SMTPRecipientsRefused").count() == 0
     assert {job.pk for job in Job.objects.ready()} == smtp
@@ -58,4 +59,5 @@ def test_eight_groups_fit_on_a_laptop_and_are_dismissed_together(open_tab: Calla
     page.get_by_text("No failures need attention.").wait_for()
     page.get_by_role("link", name="Include dismissed and expected").click()
     page.get_by_role("columnheader", name="Dismissed").wait_for()
+    page.wait_for_load_state()
     assert page.locator(".belay-failures tbody tr").count() == 12

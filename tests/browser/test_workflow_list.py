@@ -34,7 +34,6 @@ def test_find_an_old_stuck_workflow(open_tab: Any, monkeypatch: pytest.MonkeyPat
     page = tab.open("/admin/belay/job/")
     page.locator(".belay-nav").get_by_role("link", name="Workflows").click()
     page.get_by_text("2 of 6 finished").wait_for()
-    page.wait_for_load_state()
     tab.assert_accessible()
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     page.get_by_role("link", name="Older workflows").click()
