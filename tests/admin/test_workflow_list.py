@@ -131,11 +131,6 @@ def fetch() -> None:
     raise OSError
 
 
-@step(rate="listed")
-def throttled() -> None:
-    pass
-
-
 @job(kind="listed.wait")
 def wait(ctx: Any, case: str) -> None:
     match case:
@@ -148,6 +143,8 @@ def wait(ctx: Any, case: str) -> None:
         case "step":
             fetch()
         case "rate":
+            # At module level, this step would fail the system checks of tests that lack its rate.
+            throttled = step(name="throttled", rate="listed")(lambda: None)
             throttled()
             throttled()
         case "error":
