@@ -52,7 +52,7 @@ T = TypeVar("T")
 MAX_ON_DEMAND_BYTES: Final = 32 * 2**20
 #: How long to wait for a killed or exiting owner to release the journal's lock.
 LOCK_TIMEOUT_S: Final = 5.0
-REQUEST_TIMEOUT_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0 * processes.TIMEOUT_FACTOR
 #: How long a worker process waits for its supervisor to take over before it starts a separate owner.
 SUPERVISOR_TAKEOVER_S: Final = 1.0
 #: An owner that a client started exits after this long without connections.

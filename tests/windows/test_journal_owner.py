@@ -36,12 +36,6 @@ from django.core.management import call_command
 def record(value: str) -> None:
     note(value)
 """
-# An owner can take longer than the default timeout to start on a busy machine.
-START_OWNER = (
-    "from shop.jobs import *; from django_belay.db import journal_connection; "
-    "from django_belay.storage.journal.rpc import connector; "
-    "journal_connection.REQUEST_TIMEOUT_S = connector.START_TIMEOUT_S = 100"
-)
 QUERYING_APP = """
 import warnings
 from django.apps import AppConfig
@@ -196,7 +190,7 @@ def test_started_owner_is_detached_and_loses_nothing_when_killed(project):
     project.environment[IDLE_EXIT_VARIABLE] = "600"
     # Without migrations there is no outbox, so only the journal has the jobs.
     starter = project.start(
-        "shell", "-c", f"{START_OWNER}; record.enqueue('a'); print('done'); wait_for('never')"
+        "shell", "-c", "from shop.jobs import *; record.enqueue('a'); print('done'); wait_for('never')"
     )
     starter.expect("done")
     first = psutil.Process(project.until(journal.find_owner))
@@ -206,7 +200,7 @@ def test_started_owner_is_detached_and_loses_nothing_when_killed(project):
 
     first.kill()
     until(lambda: not journal.has_owner())
-    command = [sys.executable, "manage.py", "shell", "-c", f"{START_OWNER}; record.enqueue('b')"]
+    command = [sys.executable, "manage.py", "shell", "-c", "from shop.jobs import *; record.enqueue('b')"]
     # This would wait for the new owner to exit if it had inherited the pipes.
     subprocess.run(command, cwd=project.path, env=project.environment, capture_output=True, check=True)
     assert count_jobs(journal) == 2
@@ -273,3 +267,9 @@ def test_directory_with_other_files_keeps_its_permissions_and_is_reported(projec
     options = {"directory": str(journal.directory), "durability": "write"}
     project.create(migrate=False, STORAGE={"BACKEND": JOURNAL, "OPTIONS": options})
     assert "belay.W009" in project.manage("check")
+
+
+@only_sqlite
+def test_client_waits_for_an_owner_that_starts_slowly(project):
+    project.create(JOBS, "import sys, time; time.sleep(11 if 'serve' in sys.argv else 0)", migrate=False)
+    assert project.python("print(record.enqueue('a').state)").endswith("ready")

@@ -13,6 +13,8 @@ from types import FrameType
 from typing import Any, NoReturn
 
 CAN_FORK = True
+#: Multiplies the timeouts that must leave time for a journal owner to start.
+TIMEOUT_FACTOR = 1
 #: Whether each signal pauses a worker or resumes it.
 PAUSE_SIGNALS = {signal.SIGUSR1: True, signal.SIGUSR2: False}
 

@@ -26,6 +26,7 @@ import psutil
 assert sys.platform == "win32"
 
 CAN_FORK = False
+TIMEOUT_FACTOR = 6
 PAUSE_SIGNALS: dict[int, bool] = {}
 
 _SESSION_VARIABLE = "BELAY_SESSION"

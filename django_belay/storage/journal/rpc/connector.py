@@ -8,7 +8,7 @@ from collections.abc import Callable
 from subprocess import Popen
 from typing import Final, TypeAlias
 
-from django_belay._platform import permissions
+from django_belay._platform import permissions, processes
 from django_belay.exceptions import Unavailable
 from django_belay.utils.log import get_logger
 
@@ -21,7 +21,7 @@ RESTART_S: Final = 2.0
 _MAX_RESTART_S: Final = 60.0
 #: A process that takes longer than this to start an owner is assumed to be stalled. If two owners are
 #: started as a result, only one gets the store's lock.
-START_TIMEOUT_S: Final = 15.0
+START_TIMEOUT_S: Final = 15.0 * processes.TIMEOUT_FACTOR
 #: How long an owner that is started on demand has to open the store, before callers that may not wait give up.
 QUICK_OPEN_S: Final = 2.0
 # Polling starts with a short interval, because a handover between owners may be in progress.
