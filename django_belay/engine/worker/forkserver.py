@@ -18,6 +18,7 @@ import socket
 import struct
 from typing import Final
 
+from django_belay.engine.socket_passing import receive_socket
 from django_belay.engine.worker import forks
 
 REQUEST: Final = struct.Struct("!cQ")
@@ -78,14 +79,16 @@ class ForkServer:
     def _handle(self) -> bool:
         """Handle one request. Return false if the client has closed the connection."""
         try:
-            data, sockets, _, _ = socket.recv_fds(self._control, REQUEST.size, 1)
+            data, sock = receive_socket(self._control, REQUEST.size)
         except ConnectionResetError:  # It left a response unread.
             return False
         if len(data) < REQUEST.size:
             return False
         command, token = REQUEST.unpack(data)
-        if command == RUN:
-            self._fork(token, socket.socket(fileno=sockets[0]))
+        if command == RUN and sock is not None:
+            self._fork(token, sock)
+        elif command == RUN:  # This process has no descriptor left for the socket.
+            self._respond(token, -1)
         elif command == PING:
             self._respond(token, 0)
         else:

@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Callable
 
+from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.worker.forkserver import KILL, PING, REQUEST, RESPONSE, RUN
 
 _PING_TOKEN = 0
@@ -31,10 +32,10 @@ class ForkServerClient:
         self._reader.start()
 
     def fork(self, sock: socket.socket) -> int:
-        """Request a process that takes over the given socket, and return the process's token."""
+        """Request a process that takes over the given socket, and return its token. Don't close the socket."""
         token = next(self._tokens)
         with self._send_lock:
-            socket.send_fds(self._control, [REQUEST.pack(RUN, token)], [sock.fileno()])
+            send_socket(self._control, REQUEST.pack(RUN, token), sock)
         return token
 
     def kill(self, token: int) -> None:

@@ -31,9 +31,11 @@ from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
 from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
+from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.engine.worker.forwarded_calls import Call
+from django_belay.engine.worker.memory_limit import RefusedLimit
 from django_belay.engine.worker.pipe import Pipe
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ProcessDied, Shutdown, Snooze, StorageError, Timeout
@@ -85,6 +87,9 @@ class Held:
     """The argument of ``HeldSlots.set_held()``, which a job's process sends to the worker process."""
 
     hold: Hold | None
+
+
+_Progress = Call | Counted | Paused | Held | CancelStage | Message | RefusedLimit
 
 
 class IsolatedExecutor:
@@ -306,14 +311,12 @@ class _JobProcess:
         worker_socket, job_socket = socket.socketpair()
         services.hooks.before_process(worker_socket)
         control, job_control = socket.socketpair()
-        with job_control:
-            socket.send_fds(worker_socket, [b"."], [job_control.fileno()])
+        send_socket(worker_socket, b".", job_control)
         self.pipe = Pipe(worker_socket, wait_s=POLL_INTERVAL_S)
         self._control = Pipe(control)
         control.setblocking(False)  # A job that holds the GIL reads nothing, and must not block the watchdog.
         self.pipe.send(kind)
-        with job_socket:  # An open copy would prevent EOF when the process exits.
-            self._token = server.fork(job_socket)
+        self._token = server.fork(job_socket)
 
     def wait_until_ready(self, run: Run, timeout_s: float) -> bool:
         """Wait for the process to start, unless the run is interrupted. Raise ``EOFError`` if it exits."""
@@ -339,7 +342,7 @@ class _JobProcess:
 
     def receive(self, run: IsolatedRun) -> Any:
         """Return the next message that is not a call or a progress report. Raise ``EOFError`` if the process exits."""
-        while isinstance(message := self._read(), Call | Counted | Paused | Held | CancelStage | Message):
+        while isinstance(message := self._read(), _Progress):
             if isinstance(message, Call):
                 self.pipe.send(message.execute(self._services.storage.pinned_to([run.job])))
             elif isinstance(message, Paused):
@@ -351,6 +354,8 @@ class _JobProcess:
             elif isinstance(message, Message):
                 if run.log:
                     run.log.add(message)
+            elif isinstance(message, RefusedLimit):
+                message.warn_once()
             else:
                 self._services.rollups.add(message.queue, message.kind, message.names, message.amount)
         return message

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
@@ -18,11 +16,13 @@ from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
+from django_belay.engine.socket_passing import receive_socket
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker import forks
 from django_belay.engine.worker.forwarded_calls import WorkerLink
 from django_belay.engine.worker.isolated_executor import Assignment, Counted, Held, Paused
 from django_belay.engine.worker.job_control import JobControl
+from django_belay.engine.worker.memory_limit import limit_memory
 from django_belay.engine.worker.pipe import Pipe
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack, Storage
@@ -83,8 +83,10 @@ def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callab
     )
     is_interrupted = False
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
-        _, [control_fd], _, _ = socket.recv_fds(job_socket, 1, 1)
-        control_pipe = Pipe(socket.socket(fileno=control_fd))
+        _, control_socket = receive_socket(job_socket, 1)
+        if control_socket is None:
+            raise EOFError
+        control_pipe = Pipe(control_socket)
         if extension := services.registry.get(link.receive()).extension:
             extension.start_process()
         else:
@@ -130,7 +132,9 @@ def _run_job(run: Run, assignment: Assignment, services: Services, link: WorkerL
     if assignment.queues is not None:
         services.queues.state = assignment.queues
     if assignment.memory_bytes is not None:
-        limit_memory(assignment.memory_bytes)
+        refusal = limit_memory(assignment.memory_bytes)
+        if refusal is not None:
+            link.report(refusal)
     has_waited = False
 
     def submit(acks: Sequence[Ack], wait: bool) -> Sequence[StoredOutcome | None]:
@@ -145,27 +149,3 @@ def _run_job(run: Run, assignment: Assignment, services: Services, link: WorkerL
     Runner(services, submit, lambda _: _ForwardingLog(link)).execute(run)
     if has_waited:
         link.report(_is_reusable(run))
-
-
-def limit_memory(memory_bytes: int) -> None:
-    """Limit this process to ``memory_bytes`` more than it uses now, so that further allocations fail.
-
-    This sets ``RLIMIT_DATA``, which covers private writable memory on Linux and varies on other systems.
-    """
-    import resource
-
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
-    limit = data_bytes() + memory_bytes
-    if hard_limit != resource.RLIM_INFINITY:
-        limit = min(limit, hard_limit)
-    resource.setrlimit(resource.RLIMIT_DATA, (limit, hard_limit))
-
-
-def data_bytes() -> int:
-    """Return the memory that currently counts toward ``RLIMIT_DATA``, or 0 if it cannot be read."""
-    with contextlib.suppress(OSError):
-        match = re.search(
-            r"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_text("latin-1"), re.MULTILINE
-        )
-        return int(match[1]) * 1024 if match else 0
-    return 0

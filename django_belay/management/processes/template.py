@@ -32,6 +32,7 @@ from django_belay.engine.launcher import (
     open_standard_files,
 )
 from django_belay.engine.programs import adopt_marker, is_running, new_marker
+from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker import forks, forkserver
 from django_belay.engine.worker.forkserver_client import ForkServerClient
@@ -85,8 +86,7 @@ class Template:
         try:
             server, control = self._fork("fork server", process.marker)
             self._fork_servers.append(server)
-            with control.sock:
-                socket.send_fds(channel.sock, [b"!"], [control.fileno()])
+            send_socket(channel.sock, b"!", control.sock)
         except OSError:
             process.kill()  # The supervisor reports the failed start and tries again.
         return process, channel
@@ -105,7 +105,7 @@ class Template:
             with theirs:
                 ours.settimeout(TIMEOUT_S)
                 ours.sendall(json.dumps([role, marker]).encode())
-                token = self._client.fork(theirs)
+                token = self._client.fork(theirs.dup())
             if len(data := ours.recv(_PID.size)) < _PID.size:
                 raise ChildProcessError("The template process could not fork.")
         except OSError:

@@ -35,6 +35,7 @@ from django_belay.engine.launcher import (
 )
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
+from django_belay.engine.socket_passing import receive_socket
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
 from django_belay.engine.worker import core_choice, forks
 from django_belay.exceptions import ConfigurationError
@@ -191,11 +192,9 @@ def _run(channel: Channel, overrides: Overrides) -> int:
 
 
 def _receive_socket(channel: Channel) -> socket.socket | None:
-    _, descriptors, _, _ = socket.recv_fds(channel.sock, 1, 1)
-    if not descriptors:  # The supervisor has gone.
+    _, sock = receive_socket(channel.sock, 1)
+    if sock is None:  # The supervisor has gone.
         return None
-    sock = socket.socket(fileno=descriptors[0])
-    sock.set_inheritable(False)
     sock.setblocking(True)
     return sock
 

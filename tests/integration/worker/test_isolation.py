@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 
 import psutil
 import pytest
@@ -57,6 +58,7 @@ def test_timeout_stops_the_process(site: Site, start_worker: StartWorker, stubbo
     assert not psutil.pid_exists(int(pid))
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="Other systems may refuse the limit.")
 def test_job_over_its_memory_limit_fails(start_worker: StartWorker) -> None:
     small, big = jobs.allocates.enqueue(mib=16), jobs.allocates.enqueue(mib=512)
     assert start_worker("--until-empty").wait() == 0
