@@ -40,6 +40,30 @@ jobs:
       - name: Run the slower suites
         run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
 
+  macos:
+    name: macOS
+    runs-on: macos-15
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - name: Run the quick suite
+        run: python3 -m tests --postgres=embedded
+      - name: Run real workers, isolated jobs and a journal's owner
+        if: ${{ !cancelled() }}
+        run: >-
+          python3 -m tests --postgres=embedded
+          tests/integration/worker/test_isolation.py
+          tests/integration/storage/test_journal_owner.py
+          tests/projects/guides/test_readme.py
+          tests/projects/test_preload.py::test_every_process_comes_from_one_load
+
   windows:
     name: Windows, Python ${{ matrix.python }}
     runs-on: windows-latest
