@@ -143,7 +143,7 @@ def _check_backoff(label: str, value: Any) -> Any:
     raise _invalid(label, "a list of durations or a function of the attempt number", value)
 
 
-def _check_errors(label: str, value: Any) -> Any:
+def check_errors(label: str, value: Any) -> Any:
     errors = value if isinstance(value, tuple | list) else (value,)
     if not all(isinstance(error, type) and issubclass(error, BaseException) for error in errors):
         raise _invalid(label, "an exception class or a list of exception classes", value)
@@ -265,8 +265,8 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "priority": _check_integer,
     "max_attempts": lambda label, value: None if value is None else _check_integer(label, value, minimum=1),
     "backoff": _check_backoff,
-    "retry_on": lambda label, value: None if value is None else _check_errors(label, value),
-    "give_up_on": _check_errors,
+    "retry_on": lambda label, value: None if value is None else check_errors(label, value),
+    "give_up_on": check_errors,
     "timeout": _check_seconds,
     "expires": _check_seconds,
     "wait_in_place": _check_seconds_or_zero,

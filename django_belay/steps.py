@@ -14,7 +14,7 @@ from django.core.files import File
 
 from django_belay import _rate_options
 from django_belay._compat import django_values
-from django_belay._options import merge_options
+from django_belay._options import check_errors, merge_options
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
@@ -74,6 +74,7 @@ def step(
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
+    no_effect_on: _Errors = (),
     wait_in_place: Duration | None = None,
     rate: str | None = None,
     rate_key: _rate_options.RateKey = None,
@@ -97,6 +98,8 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       arguments that it names, and the return value as ``result``.
     - ``undo_unfinished``: Also undo a call that failed, was interrupted or was rolled back, instead of
       reporting it. ``result`` is then ``None``.
+    - ``no_effect_on``: The exception classes that show that an attempt had no effect, such as a declined card. A
+      call whose attempts all raised one of them is neither undone nor reported.
     - ``rate``: The name of a limit in ``BELAY["RATES"]``. Each attempt waits until the limit has room.
     - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
@@ -127,6 +130,7 @@ def _decorate(
     rate_key: _rate_options.RateKey = None,
     undo: Callable[..., Any] | None = None,
     undo_unfinished: bool = False,
+    no_effect_on: _Errors = (),
     **options: Any,
 ) -> Callable[..., Any]:
     if not (inspect.isfunction(function) or inspect.ismethod(function)):
@@ -155,6 +159,7 @@ def _decorate(
         "rate_key",
         "undo",
         "undo_unfinished",
+        "no_effect_on",
     )
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
     given = {option for option, value in options.items() if value is not None}
@@ -170,6 +175,8 @@ def _decorate(
         rate_key=rate_key,
         undo=undo,
         undo_unfinished=undo_unfinished,
+        no_effect_on=check_errors(f"{where}: no_effect_on", no_effect_on),
+        is_known=known_steps.is_startup(),
     )
     check_undo(definition, where=where)
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.

@@ -15,6 +15,7 @@ from django_belay.records.compensations import (
     get_recorded,
     get_step_name,
     get_withdrawal,
+    has_other_arguments,
     list_declarations,
     list_standing,
     read_block_results,
@@ -31,11 +32,12 @@ def _describe_undos(steps: Sequence[Step]) -> Iterator[str]:
     recorded = get_recorded(steps)
     for declaration in list_standing(steps):
         call, undo = find_undone_step(declaration.name), get_step_name(declaration.name)
-        has_changed = declaration.name != get_call(declaration.name)
+        has_changed = has_other_arguments(declaration)
         if find_unfinished(declaration, recorded) == Unfinished.REPORT:
             yield (
                 f"Step {call!r} failed, was interrupted or was rolled back, so its undo {undo!r} did not run. "
-                "Check whether the step had an effect. To undo such calls too, set undo_unfinished=True."
+                "Check whether the step had an effect. To undo such calls too, set undo_unfinished=True. "
+                "If an error shows that there was none, add it to no_effect_on."
             )
         elif call and has_changed and read_value(declaration).get("unfinished") != Unfinished.IGNORE:
             yield (

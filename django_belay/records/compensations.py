@@ -7,6 +7,9 @@ again, the same call can write another *version* of the record, such as ``$abort
 The *undo* of a ``@step`` call is declared before the call runs, and is never tentative. It applies if the step has a
 record, which also holds the result for it. The one write of that record therefore decides both, whatever crashes or rolls
 back. An attempt with other arguments writes another version.
+
+So does each attempt of a step with ``no_effect_on``. If it raises one of those errors, and no earlier attempt may have had
+an effect, it adds a version that says ``Unfinished.IGNORE``. A crash before that write errs toward the undo.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ WITHDRAWN: Final = ABORT + "withdrawn:"
 ENDED: Final = ABORT + "ended:"
 #: The key in the value of a tentative record. It lists steps that its block had already called.
 BLOCK_KEY: Final = "block"
+#: The key that is true in a later version of an undo, if no attempt with other arguments may have had an effect.
+SAME_KEY: Final = "same_arguments"
 _VERSION: Final = re.compile(r"~([0-9]+)$")
 
 
@@ -55,7 +60,7 @@ class Unfinished(StrEnum):
 
     UNDO = "undo"
     REPORT = "report"
-    IGNORE = "ignore"  # The step is atomic, so it had no effect.
+    IGNORE = "ignore"  # It had no effect, because the step is atomic or raised an error in ``no_effect_on``.
 
 
 def name_undo(call: str, undo: str) -> str:
@@ -66,6 +71,11 @@ def name_undo(call: str, undo: str) -> str:
 def find_undone_step(declaration: str) -> str | None:
     """Return the ``@step`` call that a declaration undoes, or ``None`` if ``ctx.on_abort()`` made it."""
     return declaration.removeprefix(UNDO).rpartition("/:")[0] if declaration.startswith(UNDO) else None
+
+
+def has_other_arguments(declaration: Step) -> bool:
+    """Return whether an attempt that may have had an effect had other arguments than this version of an undo."""
+    return declaration.name != get_call(declaration.name) and not read_value(declaration).get(SAME_KEY)
 
 
 def is_work(name: str) -> bool:

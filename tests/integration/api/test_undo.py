@@ -149,6 +149,106 @@ def test_attempts_with_other_arguments_are_undone_once_and_reported():
     assert "had different arguments" in reported()
 
 
+class Declined(Exception):
+    pass
+
+
+answers = []
+
+
+def request(item):
+    done.append(item)
+    if answer := answers.pop(0):
+        raise answer
+    return item
+
+
+async def arequest(item):
+    return request(item)
+
+
+def define(name, function, **options):
+    return step(name=name, undo=release, no_effect_on=Declined, backoff=[1], **options)(function)
+
+
+pay = define("pay", request)
+rent = define("rent", request, undo_unfinished=True)
+insist = define("insist", request, undo_unfinished=True, max_attempts=2)
+hurry = define("hurry", request, undo_unfinished=True, max_attempts=2, wait_in_place=5)
+arent = define("arent", arequest, undo_unfinished=True)
+delegate = define("delegate", lambda item: step(max_attempts=2)(request)(item), undo_unfinished=True)
+
+
+@pytest.mark.parametrize(
+    ("replies", "undone"),
+    [
+        ([Declined, Declined], []),
+        ([Declined, ExceptionGroup("", [Declined()])], []),
+        ([Declined, ExceptionGroup("", [Declined(), TimeoutError()])], ["release a?"]),
+        ([TimeoutError, Declined], ["release a?"]),
+        ([Declined, TimeoutError], ["release a?"]),
+        ([Declined, None], ["release a"]),
+    ],
+)
+@pytest.mark.parametrize("function", [pay, rent, insist, hurry, arent])
+def test_call_is_left_alone_only_if_no_attempt_had_an_effect(function, replies, undone):
+    async def amain(ctx):
+        await arent("a")
+        ctx.fail("no")
+
+    answers[:] = replies
+    main = amain if function is arent else lambda ctx: [function("a"), ctx.fail("no")]
+    handle = deploy(main, max_attempts=1 if function in (insist, hurry) else 2).enqueue()
+    assert (finish(handle), done[:2]) == ("failed", ["a", "a"])
+    if function is pay and undone == ["release a?"]:
+        assert (done[2:], "did not run" in reported()) == ([], True)
+    else:
+        assert (done[2:], reported()) == (undone, "")
+
+
+def test_attempt_of_a_dead_worker_is_undone_although_the_next_is_declined(clock):
+    answers[:] = LeaseLost, Declined
+    handle = start(lambda: rent("a"), max_attempts=2)
+    clock.advance(3600)
+    assert (finish(handle), done, reported()) == ("failed", ["a", "a", "release a?"], "")
+
+
+def test_unanswered_attempt_of_an_inner_step_is_undone():
+    answers[:] = TimeoutError, Declined
+    with override_belay(STEP_DEFAULTS={"wait_in_place": 5}):
+        fail(lambda ctx: delegate("a"))
+    assert done == ["a", "a", "release a?"]
+
+
+def test_declined_call_that_the_job_catches_is_not_undone():
+    def main(ctx):
+        with suppress(Declined):
+            rent("a")
+        rent("b")
+        ctx.fail("no")
+
+    answers[:] = Declined, None
+    finish(deploy(main).enqueue(), interrupt=True)
+    assert (done, reported()) == (["a", "b", "release b"], "")
+
+
+@pytest.mark.parametrize("first", [Declined, TimeoutError])
+def test_other_arguments_are_reported_only_if_their_attempt_may_have_had_an_effect(first):
+    answers[:], items = [first, Declined, None], iter("abb")
+    finish(start(lambda ctx: [pay(next(items)), ctx.fail("no")]))
+    assert (done[3:], "had different arguments" in reported()) == (["release b"], first is TimeoutError)
+
+
+def test_step_with_an_undo_that_a_job_defines_fails_only_if_it_is_called():
+    def main(ctx):
+        late = step(undo=step(lambda item: None))(perform)  # An import in the job does the same.
+        do("other work")
+        late("a")
+
+    assert "import that module at startup" in last_error(fail(main))
+    assert (done, reported()) == (["other work"], "")
+
+
 def test_argument_that_cannot_be_stored_keeps_the_step_from_running():
     assert "release.item" in last_error(fail(lambda ctx: book(object())))
     assert (done, reported()) == ([], "")
@@ -329,6 +429,8 @@ def test_fork_of_a_failed_job_waits_for_the_undo_of_what_it_repeats():
         ({"undo": refund}, "'group' of refund.. would get no value.*item, then"),
         ({"undo": step(lambda *items: None)}, "cannot be passed by name"),
         ({"undo_unfinished": True}, "needs undo"),
+        ({"no_effect_on": KeyError}, "no_effect_on needs undo"),
+        ({"undo": release, "no_effect_on": "KeyError"}, "no_effect_on.*an exception class"),
     ],
 )
 def test_undo_that_cannot_be_called_is_rejected(options, message):

@@ -78,6 +78,7 @@ class StepDefinition:
     Attributes:
         retries: The options that it shares with jobs.
         given: The names of those that the decorator sets, which override ``STEP_DEFAULTS``.
+        is_known: Whether it was defined outside any job, so that other workers have it too.
     """
 
     function: Callable[..., Any]
@@ -91,6 +92,8 @@ class StepDefinition:
     rate_key: str | Callable[..., object] | None = None
     undo: Callable[..., Any] | None = None
     undo_unfinished: bool = False
+    no_effect_on: tuple[type[Exception], ...] = ()
+    is_known: bool = True
 
     @cached_property
     def codec(self) -> TypeCodec:
@@ -163,6 +166,7 @@ class StepCall:
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
         self._attempt_started_s = 0.0
+        self._first_declaration: Step | None = None
         self._throttle = limit and Throttle(
             attempt, limit, name, outer.parents, self._policy.options.wait_in_place
         )
@@ -316,7 +320,7 @@ class StepCall:
             self._nested_errors.clear()
 
     def _declare_undo(self) -> None:
-        undo.declare(self._attempt, self._definition, self._header, self._values)
+        self._first_declaration = undo.declare(self._attempt, self._definition, self._header, self._values)
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
@@ -628,6 +632,9 @@ class StepCall:
         backoff = options.backoff or services.options.backoff
         if self._throttle and has_retry_after(error):
             self._throttle.pause(delay_after(error, backoff, job, now=services.clock.now()))
+        declaration, self._first_declaration = self._first_declaration, None
+        if declaration and not self._has_returned:
+            undo.note_error(self._attempt, self._definition, self._header, declaration, error)
         if self._has_returned or self._calls.stop:
             return
         if not self._policy.allows_retry(error, job, self._outer, self._nested_errors):

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from django_belay.engine.run import current_run
 from django_belay.exceptions import ConfigurationError
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 # Each @step function that a worker defines without running a job.
 _definitions: WeakKeyDictionary[Callable[..., Any], StepDefinition] = WeakKeyDictionary()
+# Those that a job has defined, or imported for the first time. Another worker may not have them.
+_late: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 def is_startup() -> bool:
@@ -23,8 +25,14 @@ def is_startup() -> bool:
 
 
 def register(function: Callable[..., Any], definition: StepDefinition) -> None:
-    if is_startup():
+    if definition.is_known:
         _definitions[function] = definition
+    else:
+        _late.add(function)
+
+
+def is_step(function: object) -> bool:
+    return isfunction(function) and (function in _definitions or function in _late)
 
 
 def find_definition(function: object) -> StepDefinition | None:

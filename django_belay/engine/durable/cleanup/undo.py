@@ -14,11 +14,14 @@ from django_belay.engine.durable.cleanup.compensations import RESULT
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.compensations import (
+    SAME_KEY,
     Unfinished,
+    get_call,
+    has_other_arguments,
     iter_versions,
     name_undo,
 )
-from django_belay.records.reserved import CLEANUP
+from django_belay.records.reserved import CLEANUP, RETRY
 from django_belay.records.step_history import Header, read_value
 
 if TYPE_CHECKING:
@@ -30,15 +33,13 @@ _MAX_DEPTH = 6
 def check_options(definition: StepDefinition, *, where: str) -> None:
     """Raise ``ConfigurationError`` unless a step's undo can be called with its arguments and its result."""
     undo = definition.undo
-    if definition.undo_unfinished and (undo is None or definition.atomic):
-        raise ConfigurationError(f"{where}: undo_unfinished needs undo, and a step that is not atomic.")
+    for option in ("undo_unfinished", "no_effect_on"):
+        if getattr(definition, option) and (undo is None or definition.atomic):
+            raise ConfigurationError(f"{where}: {option} needs undo, and a step that is not atomic.")
     if undo is None:
         return
-    if not (known_steps.find_definition(undo) and known_steps.is_startup()):
-        raise ConfigurationError(
-            f"{where}: undo must be a @step function. Another worker must be able to find both steps, so define "
-            "them in modules that are imported at startup."
-        )
+    if not known_steps.is_step(undo):
+        raise ConfigurationError(f"{where}: undo must be a @step function.")
     available = read_signature(definition.function).parameters
     for name, parameter in read_signature(undo).parameters.items():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -57,11 +58,20 @@ def check_options(definition: StepDefinition, *, where: str) -> None:
 
 def declare(
     attempt: Attempt, definition: StepDefinition, header: Header, arguments: Mapping[str, Any]
-) -> None:
-    """Store the undo of a call that is about to run, unless an earlier attempt has. This blocks."""
+) -> Step | None:
+    """Store the undo of a call that is about to run, unless an earlier attempt has. This blocks.
+
+    Return the declaration if it covers only this attempt, because no earlier one may have had an effect.
+    """
     undo, steps = definition.undo, attempt.steps
     if undo is None or attempt.run.job.kind.startswith(CLEANUP):  # Nothing undoes a cleanup.
-        return
+        return None
+    if not definition.is_known:
+        raise ConfigurationError(
+            f"Step {definition.name!r} has an undo, but was defined while a job was running, so another worker may "
+            f"not find it. Define it at the top level of {definition.function.__module__}, and import that module at "
+            "startup, for example in a jobs module."
+        )
     name = known_steps.require_name(undo, f"Step {definition.name!r}")
     parameters = read_signature(undo).parameters
     values = {**_get_defaults(definition), **arguments}
@@ -71,18 +81,55 @@ def declare(
     # A step that is declared must start, and a cancellation must not come between a later step and a withdrawal.
     steps.defers_cancel = True
     with attempt.run.engine():
-        latest = _find_latest(attempt, call)
-        if latest and compensations.decrypt(attempt, read_value(latest)["arguments"]) == input:
-            return
-        value = {
-            "module": undo.__module__,
-            "step": name,
-            # Without "input", a worker of an earlier release raises an error instead of ignoring "unfinished".
-            "arguments": compensations.encrypt(attempt, input, data),
-            "undoes": definition.name,
-            "unfinished": _get_policy(definition).value,
-        }
-        compensations.write(attempt, compensations.name_version(attempt, call), value, header.parents)
+        while True:
+            earlier = _find_latest(attempt, call)
+            is_first = earlier is None or _had_no_effect(earlier, definition)
+            is_equal = bool(
+                earlier and compensations.decrypt(attempt, read_value(earlier)["arguments"]) == input
+            )
+            if is_equal and not is_first and not definition.no_effect_on:
+                return None
+            value: dict[str, Any] = {
+                "module": undo.__module__,
+                "step": name,
+                # Without "input", a worker of an earlier release raises an error instead of ignoring "unfinished".
+                "arguments": compensations.encrypt(attempt, input, data),
+                "undoes": definition.name,
+                "unfinished": _get_policy(definition).value,
+            }
+            if earlier and (is_first or (is_equal and not has_other_arguments(earlier))):
+                value[SAME_KEY] = True
+            version = compensations.name_version(attempt, call)
+            compensations.write(attempt, version, value, header.parents)
+            # An attempt that has lost its lease may have taken this version, to say that it had no effect.
+            declaration = steps.history.steps[version]
+            if not _had_no_effect(declaration, definition):
+                return declaration if is_first else None
+
+
+def note_error(
+    attempt: Attempt, definition: StepDefinition, header: Header, declaration: Step, error: Exception
+) -> None:
+    """If an error is in ``no_effect_on``, lift the declaration that covers only its attempt. This blocks."""
+    if not _is_only(error, definition.no_effect_on):
+        return
+    inner = attempt.steps.history.nested_in(header.call)
+    if any(name.startswith(RETRY) and not name.startswith(f"{RETRY}{header.call}:") for name in inner):
+        return  # The error may come from the last attempt of an inner step, and says nothing of the others.
+    with attempt.run.engine():
+        version = compensations.name_version(attempt, get_call(declaration.name))
+        value = {**read_value(declaration), "unfinished": Unfinished.IGNORE.value}
+        compensations.write(attempt, version, value, header.parents)
+
+
+def _is_only(error: Exception, classes: tuple[type[Exception], ...]) -> bool:
+    members = error.exceptions if isinstance(error, ExceptionGroup) else ()
+    return isinstance(error, classes) or (bool(members) and all(_is_only(one, classes) for one in members))
+
+
+def _had_no_effect(declaration: Step, definition: StepDefinition) -> bool:
+    """Return whether a declaration was lifted. That of an atomic step is stored in the same way from the start."""
+    return read_value(declaration).get("unfinished") == Unfinished.IGNORE and not definition.atomic
 
 
 def _get_policy(definition: StepDefinition) -> Unfinished:
