@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 
 from django_belay._api.extension_jobs import find_extension, format_attempts
@@ -25,13 +26,19 @@ from django_belay.management.output import dump, format_table, job_as_json, prin
 from django_belay.records.reserved import DIVERGED, STATE_SIGNAL
 from django_belay.records.step_history import read_divergences, split_report
 
+#: The most characters of an error in the summary. The table of errors has the whole text.
+MAX_SUMMARY = 300
+
 
 def format_report(row: JobRow, steps: Sequence[StepRecord], events: Sequence[Event]) -> Iterator[str]:
     """Yield the lines that describe a job, escaped for a terminal."""
     facts = JobFacts.of_row(row, has_steps=bool(steps), with_payloads=True)
     status = StatusSummary(facts, Style())
     yield printable(f"Job {row.id} ({row.kind}): {facts.job.display_state}")
-    yield from map(printable, status.get_messages())
+    messages = status.get_messages()
+    if error := facts.step_error or get_last_error(facts.job):
+        messages.insert(1, f"Last error: {_summarize_error(error)}")
+    yield from map(printable, messages)
     sections = {
         "Next": _format_commands(status.advice, facts),
         "Details": _format_fields([*_list_details(facts), *_list_payloads(row)]),
@@ -104,14 +111,24 @@ def _format_fields(fields: Iterable[tuple[str, object]]) -> list[str]:
 
 
 def _format_errors(facts: JobFacts) -> Iterator[str]:
-    """Yield a table of the errors, and the traceback of the last one unless the job has recovered from it."""
-    rows = [
-        (entry.get("attempt"), entry.get("at"), _describe_error(entry)) for entry in get_errors(facts.job)
-    ]
+    """Yield a table of the errors, and the traceback of the last one unless the job has recovered from it.
+
+    Consecutive equal errors share a row, which has the time of the last.
+    """
+    rows = []
+    for text, equal_entries in groupby(get_errors(facts.job), _describe_error):
+        *earlier, last = equal_entries
+        attempts = f"{earlier[0].get('attempt')}-{last.get('attempt')}" if earlier else last.get("attempt")
+        rows.append((attempts, last.get("at"), f"({len(earlier) + 1} times) {text}" if earlier else text))
     if rows:
         yield from format_table(("attempt", "at", "error"), rows)
     if trace := (facts.step_error or get_last_error(facts.job)).get("traceback"):
         yield from ("", *str(trace).rstrip().split("\n"))
+
+
+def _summarize_error(entry: dict[str, Any]) -> str:
+    text = _describe_error(entry).partition("\n")[0]
+    return text if len(text) <= MAX_SUMMARY else f"{text[:MAX_SUMMARY]}..."
 
 
 def _describe_error(entry: dict[str, Any]) -> str:

@@ -87,6 +87,21 @@ def test_failed_job_is_explained_before_its_data():
     assert "micros" not in text
 
 
+@job(kind="shown.refused", max_attempts=4, backoff=[1])
+def refused(ctx) -> None:
+    raise ConnectionError("refused\nby the bank" if ctx.attempt > 1 else "timed out")
+
+
+def test_summary_names_the_exception_and_equal_errors_share_a_row():
+    job_id = refused.enqueue().id
+    drain(with_scheduled=True)
+    summary, _, sections = show(job_id).partition("\n\n")
+    assert "\nLast error: ConnectionError: refused\n" in f"{summary}\n"
+    rows = re.findall(r"^  (\d\S*) .*?  (\S.*Error: \w+)", sections, re.M)
+    assert [attempts for attempts, _ in rows] == ["1", "2-4"]
+    assert "(3 times) ConnectionError: refused" in sections
+
+
 @pytest.mark.parametrize(
     ("case", "options", "reason"),
     [
