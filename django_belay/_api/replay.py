@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from django.db import connections, transaction
 
 from django_belay import conf
 from django_belay._api.control import get_latest
+from django_belay.contract.job import Job, Step
 from django_belay.db import storage_for_client
+from django_belay.engine.durable.history.divergences import list_stored_divergences
 from django_belay.engine.durable.replay import Replay
 from django_belay.engine.durable.replay import replay as replay_job
 from django_belay.engine.execution.runner import Runner
@@ -33,15 +35,27 @@ def replay(job_id: int | str) -> Replay:
         ForeignReservedStep: Another SDK started the job.
     """
     job = get_latest(job_id)
-    check_input_not_erased(job.id, job.input)
-    services = Services(
+    services = build_services()
+    result = replay_records(job, services.storage.get_steps(job.id), services)
+    earlier = list_stored_divergences(services.storage, job.id)
+    result.divergences = list(dict.fromkeys([*earlier, *result.divergences]))
+    return result
+
+
+def build_services() -> Services:
+    return Services(
         storage=storage_for_client().storage,
         clock=conf.clock(),
         registry=registry,
         options=conf.worker_options(),
     )
+
+
+def replay_records(job: Job, records: Sequence[Step], services: Services) -> Replay:
+    """Like ``replay()``, for a job that has been read. Omit the divergences of its earlier runs."""
+    check_input_not_erased(job.id, job.input)
     with _rolled_back():
-        return replay_job(job, services, Runner)
+        return replay_job(job, services, Runner, records)
 
 
 @contextmanager

@@ -65,6 +65,9 @@ class CrashTest(Protocol):
     def check_variables(self, call: str) -> None:
         """Compare the state of the job's code with its state at the same call in earlier runs."""
 
+    def warn(self, text: str) -> None:
+        """Show a job's warning to the person who runs the test, without failing the test."""
+
     def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
         """Return whether the job's code goes on to read a part of an argument that a step has changed."""
 

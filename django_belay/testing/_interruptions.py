@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from types import FrameType
 from typing import Any
 
@@ -69,6 +70,11 @@ class Interruptions:
                         "Compute the value in a step, or use ctx.now() for the time. "
                         "If it may differ, start its name with an underscore.",
                     )
+
+    def warn(self, text: str) -> None:
+        # A test runner hides the log of a test that passes. If it turns warnings into errors, only the log remains.
+        with suppress(RuntimeWarning):
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
 
     def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
         callers = _list_project_frames(require_attempt())

@@ -5,7 +5,7 @@ A replay stops at the first operation with no recorded result, such as a new ste
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, cast
 
@@ -129,10 +129,13 @@ class Replay:
         return self.out_of_order is None or not self.is_ordered
 
 
-def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
-    """Replay a job in the calling thread.
+def replay(
+    job: Job, services: Services, runner_class: type[Runner], records: Sequence[Step] | None = None
+) -> Replay:
+    """Replay a job in the calling thread, and omit the divergences of its earlier runs.
 
-    Code outside steps runs normally, so the caller must contain its side effects.
+    Code outside steps runs normally, so the caller must contain its side effects. Pass ``records`` if the job's
+    step history has already been read.
 
     Raises:
         UnknownKind: The job's kind is not registered.
@@ -154,7 +157,8 @@ def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
     if job.state == "awaiting":  # On a claimed job, the await columns would mean that the wait timed out.
         claimed = replace(claimed, await_scope=None, await_name=None)
     run = Run(claimed, definition, claimed_at=job.inserted_at)
-    steps = ReplaySteps(run, read_only, stopper)
+    records = services.storage.get_steps(job.id) if records is None else records
+    steps = ReplaySteps(run, read_only, records, stopper)
     attempt = Attempt(run, read_only, steps=steps)
     result = Replay(
         job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
@@ -214,7 +218,7 @@ def _describe_park(park: Park, storage: Storage) -> Blocked:
 def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = list(steps.history.unused())
-    result.divergences = list(dict.fromkeys([*steps.divergences.read_stored(), *steps.divergences.found]))
+    result.divergences = list(steps.divergences.found)
     # @step calls check their own order, and can overlap even in a synchronous job.
     named = dict.fromkeys(name for name in steps.read if read_header(steps.history.steps[name]) is None)
     expected = [name for name in steps.recorded if name in named]
@@ -249,9 +253,8 @@ class ReplaySteps(Steps):
 
     is_read_only = True
 
-    def __init__(self, run: Run, services: Services, stopper: _Stopper) -> None:
+    def __init__(self, run: Run, services: Services, steps: Sequence[Step], stopper: _Stopper) -> None:
         super().__init__(run, services)
-        steps = services.storage.get_steps(run.job.id)
         if (foreign := find_foreign_step(steps)) is not None:
             raise ForeignReservedStep(
                 f"Step {foreign.name!r} of job {foreign.job_id} was recorded in the Elixir SDK's format. "

@@ -2,43 +2,122 @@ from __future__ import annotations
 
 import json
 import sys
+import time
+from dataclasses import asdict
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
-from django_belay import client
+from django_belay import client, parsing
 from django_belay._api import discovery
 from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
 from django_belay.management import arguments, output
+from django_belay.management.release_check import ReleaseCheck
+from django_belay.registry import registry
 
 EXIT_MISMATCH = 3
 #: The number of step names on a line of the text report. The JSON report has all of them.
 MAX_NAMES = 20
+PROGRESS_INTERVAL_S = 5.0
+NOTICE = (
+    "Replaying unfinished jobs. Their code outside steps runs: its database writes are rolled back, but its "
+    "requests to other services are sent."
+)
 
 
 class Command(output.PrintingCommand):
     help = (
-        "Replays a job's current code against its step history, without recording anything. Reports whether "
-        "the code returns, raises or reaches an unrecorded step. Exits with status 3 if the code does not "
-        "match the history."
+        "Replays the current code against the step history of one job, or of all unfinished jobs, without "
+        "recording anything. Code outside steps really runs. Exits with status 3 if the code does not match "
+        "a history."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=arguments.job_id, help="The ID of the job to replay.")
+        parser.add_argument("id", nargs="?", type=arguments.job_id, help="The ID of the job to replay.")
+        parser.add_argument(
+            "--unfinished",
+            action="store_true",
+            help="Replay every unfinished job that has recorded steps, and group the differences.",
+        )
+        arguments.add_list(parser, "--kind", help="With --unfinished, only jobs of this kind.")
         output.add_format(parser, jsonl=False)
 
     def run(self, options: dict[str, Any]) -> None:
+        if (options["id"] is None) != options["unfinished"]:
+            raise CommandError("Specify either a job ID or --unfinished.")
+        if options["kind"] and not options["unfinished"]:
+            raise CommandError("--kind requires --unfinished.")
         discovery.import_request_code()
-        replay = client.replay(options["id"])
-        if self.format == "json":
-            self.stdout.write(
-                json.dumps(json.loads(output.dump(replay_to_json(replay))), indent=2, ensure_ascii=False)
-            )
+        if options["unfinished"]:
+            agrees = self._check_release(_get_kinds(options["kind"]))
         else:
-            for line in _format_report(replay):
-                self.stdout.write(line)
-        if not replay.agrees:
+            replay = client.replay(options["id"])
+            self._write_report(_format_report(replay), replay_to_json(replay))
+            agrees = replay.agrees
+        if not agrees:
             sys.exit(EXIT_MISMATCH)
+
+    def _check_release(self, kinds: list[str]) -> bool:
+        check, reported_at = ReleaseCheck(), time.monotonic()
+
+        def report_progress() -> None:
+            nonlocal reported_at
+            if time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+                reported_at = time.monotonic()
+                counts = f"{check.replayed:,} replayed, {check.mismatched:,} mismatched"
+                self.stderr.write(f"So far: {counts}, {check.skipped.total():,} skipped.", str)
+
+        self.stderr.write(NOTICE, str)
+        check.run(kinds, report_progress)
+        data = {
+            "agrees": not check.mismatched,
+            "replayed": check.replayed,
+            "mismatched": check.mismatched,
+            "skipped": dict(check.skipped),
+            "groups": [asdict(group) for group in check.groups],
+        }
+        self._write_report(_format_check(check), data)
+        return not check.mismatched
+
+    def _write_report(self, lines: list[str], data: object) -> None:
+        if self.format == "json":
+            lines = [json.dumps(json.loads(output.dump(data)), indent=2, ensure_ascii=False)]
+        for line in lines:
+            self.stdout.write(line)
+
+
+def _get_kinds(texts: list[str] | None) -> list[str]:
+    """Return the kinds with their aliases. Reject an unknown one, because a misspelled check would pass."""
+    kinds = []
+    for kind in arguments.get_filter("kind", texts):
+        if definition := registry.find(kind):
+            kinds += [definition.kind, *definition.aliases]
+        elif client.list_jobs(kind=kind, limit=1):
+            kinds.append(kind)
+        else:
+            hint = parsing.hint_for(kind, [one.kind for one in registry], "Check the spelling.")
+            raise CommandError(output.printable(f"Unknown job kind {kind!r}. {hint}"))
+    return list(dict.fromkeys(kinds))
+
+
+def _format_check(check: ReleaseCheck) -> list[str]:
+    lines = []
+    for group in check.groups:
+        ids = ", ".join(map(str, group.examples)) + (", ..." if group.count > len(group.examples) else "")
+        lines.append(f"{output.printable(group.kind)}: {_count_jobs(group.count)} ({ids})")
+        lines.append(f"  {output.printable(group.difference)}")
+    lines += [f"Skipped {_count_jobs(count)}: {reason}." for reason, count in check.skipped.items()]
+    if check.mismatched:
+        lines.append(f"The code does not match {check.mismatched:,} of {_count_jobs(check.replayed)}.")
+    elif check.replayed:
+        lines.append(f"The code matches {_count_jobs(check.replayed)}.")
+    else:
+        lines.append("There are no jobs to replay.")
+    return lines
+
+
+def _count_jobs(count: int) -> str:
+    return f"{count:,} job{'' if count == 1 else 's'}"
 
 
 def _format_report(replay: Replay) -> list[str]:

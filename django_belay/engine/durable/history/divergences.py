@@ -45,6 +45,8 @@ class Divergences:
         text = f"{WARNING}{problem} {cure}"
         if text not in self._reports and len(self._reports) < MAX_DIVERGENCES:
             self._reports.append(text)
+            if self._services.crash_test:
+                self._services.crash_test.warn(f"Job {self._run.job.id} needs attention. {problem} {cure}")
 
     def check(self) -> None:
         """Raise ``ReplayDiverged`` if the run must fail, even if the job's code has caught that before."""
@@ -54,11 +56,6 @@ class Divergences:
     @property
     def has_unsaved(self) -> bool:
         return self._saved < len(self._reports) and not self._is_read_only
-
-    def read_stored(self) -> list[str]:
-        """Return the divergences of earlier runs, without their warnings."""
-        stored = _read_stored(self._services.storage, self._run.job.id)
-        return [text for text in stored if not text.startswith(WARNING)]
 
     def save(self) -> None:
         """Store and log those that no earlier run of the job has reported. This blocks."""
@@ -87,6 +84,11 @@ def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str]
             else "Job %s (%s) diverged from its step history. %s"
         )
         worker_log.warning(message, job.id, job.kind, detail, extra=job_log_fields(job))
+
+
+def list_stored_divergences(storage: Storage, job_id: int) -> list[str]:
+    """Return the divergences of a job's runs, without their warnings."""
+    return [text for text in _read_stored(storage, job_id) if not text.startswith(WARNING)]
 
 
 def _read_stored(storage: Storage, job_id: int) -> list[str]:

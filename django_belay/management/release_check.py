@@ -1,0 +1,163 @@
+"""Replay every unfinished job against the current code, for ``belay_replay --unfinished``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from django_belay._api.replay import build_services, replay_records
+from django_belay.contract.job import Job
+from django_belay.contract.state import INCOMPLETE
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.replay import Replay, display_text
+from django_belay.engine.services import Services
+from django_belay.exceptions import (
+    ForeignReservedStep,
+    JobNotFound,
+    NotReplayable,
+    PayloadErased,
+    UnknownKind,
+)
+from django_belay.explanation.errors import MISMATCHES
+from django_belay.storage.base import JobFilter
+
+PAGE_SIZE: Final = 200
+#: The number of job IDs that a group keeps.
+MAX_EXAMPLES: Final = 5
+
+NOT_STARTED: Final = "not started"
+NO_STEPS: Final = "no recorded steps"
+FINISHED: Final = "finished during the check"
+NOT_REPLAYABLE: Final = "cannot be replayed"
+_UNREGISTERED: Final = "The kind is not registered. If the job was renamed, keep its kind or add an alias."
+
+
+@dataclass(slots=True, kw_only=True)
+class Group:
+    """The jobs of one kind that have the same first difference. ``examples`` has the IDs of the newest."""
+
+    kind: str
+    difference: str
+    count: int = 0
+    examples: list[int] = field(default_factory=list)
+
+
+class ReleaseCheck:
+    """Replays jobs one at a time, and keeps only their totals.
+
+    Attributes:
+        replayed: The number of jobs that were compared with the code.
+        skipped: The number of other jobs, by reason.
+    """
+
+    def __init__(self) -> None:
+        self.replayed = 0
+        self.skipped: Counter[str] = Counter()
+        self._groups: dict[tuple[str, str], Group] = {}
+        self._services: Services = build_services()
+
+    @property
+    def groups(self) -> list[Group]:
+        """The jobs that don't match the code, largest group first."""
+        return sorted(self._groups.values(), key=lambda group: (-group.count, group.kind, group.difference))
+
+    @property
+    def mismatched(self) -> int:
+        return sum(group.count for group in self._groups.values())
+
+    def run(self, kinds: Sequence[str], on_progress: Callable[[], None]) -> None:
+        """Check the unfinished jobs of these kinds, or of all kinds if there are none."""
+        for kind in kinds or [None]:
+            for job in self._iter_jobs(JobFilter(states=INCOMPLETE, kind=kind)):
+                if job.started_at is None:
+                    self.skipped[NOT_STARTED] += 1
+                else:
+                    self._check(job)
+                on_progress()
+
+    def _iter_jobs(self, jobs: JobFilter) -> Iterator[Job]:
+        while page := self._services.storage.list_jobs(jobs, limit=PAGE_SIZE):
+            yield from page
+            jobs = replace(jobs, before_id=page[-1].id)
+
+    def _check(self, listed: Job) -> None:
+        """Replay a job. If a worker moved it on meanwhile, a difference means nothing, so replay it again."""
+        job = self._read_unfinished(listed.id)
+        while job is not None:
+            try:
+                difference = self._find_difference(job)
+            except _Skipped as reason:
+                self.skipped[str(reason)] += 1
+                return
+            latest = job if difference is None else self._read_unfinished(job.id)
+            if latest is not None and latest.state == job.state:
+                self._count(job, difference)
+                return
+            job = latest
+        self.skipped[FINISHED] += 1
+
+    def _read_unfinished(self, job_id: int) -> Job | None:
+        try:
+            job = self._services.storage.get_job(job_id)
+        except JobNotFound:
+            return None
+        return job if job.state in INCOMPLETE else None
+
+    def _find_difference(self, job: Job) -> str | None:
+        records = self._services.storage.get_steps(job.id)
+        history = History(records)
+        if not history.get_last_call():  # Any code matches, and a job without steps would run to its end.
+            raise _Skipped(NO_STEPS)
+        try:
+            return describe_difference(replay_records(job, records, self._services))
+        except UnknownKind:
+            if history.version is None:  # Only this SDK writes headers. Another may still know the kind.
+                raise _Skipped(NOT_REPLAYABLE) from None
+            return _UNREGISTERED
+        except (ForeignReservedStep, NotReplayable, PayloadErased):
+            raise _Skipped(NOT_REPLAYABLE) from None
+
+    def _count(self, job: Job, difference: str | None) -> None:
+        self.replayed += 1
+        if difference is not None:
+            group = self._groups.setdefault(
+                (job.kind, difference), Group(kind=job.kind, difference=difference)
+            )
+            group.count += 1
+            if len(group.examples) < MAX_EXAMPLES:
+                group.examples.append(job.id)
+
+
+class _Skipped(Exception):
+    """The job was not compared with the code, for the reason in the message."""
+
+
+def describe_difference(replay: Replay) -> str | None:
+    """Describe a replay's first difference in words that are the same for every job that has it."""
+    if replay.agrees:
+        return None
+    error_type, _, message = (replay.error or "").partition(": ")
+    if replay.ending == "raised" and error_type in MISMATCHES:
+        return message.replace(f"Job {replay.job_id} ", "It ")
+    if replay.divergences:
+        return replay.divergences[0]
+    if replay.out_of_order and replay.is_ordered and not replay.unread:
+        recorded, read = replay.out_of_order
+        return f"It reached {read!r} where an earlier run reached {recorded!r}."
+    if replay.repeated:
+        return f"It called {replay.repeated[0]!r} more than once."
+    ending = _describe_ending(replay, error_type)
+    if replay.unread:
+        return f"It {ending} without reaching {replay.unread[0]!r}, which an earlier run reached."
+    return f"It {ending}, but {display_text(replay.misfit or '')}."
+
+
+def _describe_ending(replay: Replay, error_type: str) -> str:
+    """Omit values and messages, which differ between jobs."""
+    if replay.blocked is not None:
+        name = "" if replay.blocked.on == "children" else f" {replay.blocked.name!r}"
+        return f"stopped at {replay.blocked.on}{name}"
+    endings = {"raised": f"raised {error_type}", "done": "returned", "cancelled": "cancelled itself"}
+    return endings.get(replay.ending, replay.ending)

@@ -1,0 +1,258 @@
+"""``belay_replay --unfinished`` finds the jobs that a release would break, and no others."""
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from io import StringIO
+
+import pytest
+from django.contrib.auth.models import Group
+from django.core.management import CommandError, call_command
+
+from django_belay import client, patched, step
+from django_belay.management import release_check
+from django_belay.management.commands import belay_replay
+from django_belay.registry import registry
+from django_belay.testing import drain
+from tests.integration.api import programs
+from tests.integration.api.programs import ado, deploy, do, done, start
+
+clock = programs.clock
+
+
+@step
+def screen() -> None:
+    done.append("screen")
+
+
+def released(ctx):
+    do("charge")
+    ctx.step("pack", done.append, "pack")
+    ctx.wait_signal("go")
+
+
+def run(*options):
+    out, err, status = StringIO(), StringIO(), 0
+    try:
+        call_command("belay_replay", "--unfinished", *options, stdout=out, stderr=err)
+    except SystemExit as error:
+        status = error.code
+    return status, out.getvalue(), err.getvalue()
+
+
+def check(*options):
+    status, out, _ = run("--format", "json", *options)
+    report = json.loads(out)
+    assert status == (0 if report["agrees"] else 3)
+    return report
+
+
+def added(ctx):
+    screen()
+    released(ctx)
+
+
+def guarded(ctx):
+    if patched("screen"):
+        screen()
+    released(ctx)
+
+
+def other_argument(ctx):
+    do("refund")
+    ctx.wait_signal("go")
+
+
+def renamed(ctx):
+    do("charge")
+    ctx.step("wrap", done.append, "wrap")
+
+
+def crashes(ctx):
+    raise KeyError(ctx.id)
+
+
+def needs_argument(ctx, order): ...
+
+
+@pytest.mark.parametrize(
+    ("function", "difference"),
+    [
+        (added, "It called step 'screen#1', but an earlier run called 'do#1' at this point."),
+        (other_argument, "an earlier run passed a different value for 'what'"),
+        (renamed, "It stopped at step 'wrap' without reaching 'pack'"),
+        (crashes, "It raised KeyError without reaching 'do#1'"),
+        (needs_argument, "It raised InvalidInput without reaching 'do#1'"),
+        (lambda ctx: None, "It returned without reaching 'do#1'"),
+    ],
+)
+def test_jobs_with_the_same_difference_are_one_group(function, difference):
+    ids = [start(released).id for _ in range(2)]
+    deploy(function)
+    done.clear()
+    [group] = check()["groups"]
+    assert (group["kind"], group["count"], group["examples"]) == ("programs.main", 2, ids[::-1])
+    assert difference in group["difference"]
+    assert done == []
+
+
+def test_other_argument_of_the_only_step_of_a_retrying_job():
+    def fails(what):
+        def function():
+            do(what)
+            raise ConnectionError
+
+        return function
+
+    start(fails("charge"))
+    assert check()["agrees"]
+    deploy(fails("refund"))
+    assert not check()["agrees"]
+
+
+def test_text_report_pages_and_progress(monkeypatch):
+    monkeypatch.setattr(release_check, "PAGE_SIZE", 2)
+    monkeypatch.setattr(release_check, "MAX_EXAMPLES", 2)
+    monkeypatch.setattr(belay_replay, "PROGRESS_INTERVAL_S", 0)
+    assert run()[:2] == (0, "There are no jobs to replay.\n")
+    ids = [start(released).id for _ in range(3)]
+    deploy(guarded).enqueue()
+    assert run()[:2] == (0, "Skipped 1 job: not started.\nThe code matches 3 jobs.\n")
+    deploy(added)
+    status, out, err = run()
+    assert status == 3
+    assert out.startswith(f"programs.main: 3 jobs ({ids[2]}, {ids[1]}, ...)\n  It called step 'screen#1'")
+    assert out.endswith("The code does not match 3 of 3 jobs.\n")
+    assert "code outside steps runs" in err
+    assert "So far: 2 replayed, 2 mismatched, 1 skipped." in err
+
+
+def test_code_of_a_job_without_steps_does_not_run():
+    def plain():
+        done.append("sent")
+        raise ConnectionError
+
+    start(plain)
+    deploy(plain).enqueue()
+    assert (check()["skipped"], done) == ({"not started": 1, "no recorded steps": 1}, ["sent"])
+
+
+def test_writes_outside_steps_are_rolled_back():
+    start(released)
+
+    def writes(ctx):
+        Group.objects.create(name="replayed")
+        released(ctx)
+
+    deploy(writes)
+    assert check()["replayed"] == 1
+    assert not Group.objects.exists()
+
+
+def test_divergence_of_an_earlier_release_does_not_count():
+    handle = start(released)
+    deploy(lambda ctx: ctx.wait_signal("never"))
+    handle.signal("go")
+    drain()
+    deploy(lambda ctx: (do("charge"), ctx.step("pack", list), ctx.first(go=lambda: ctx.wait_signal("never"))))
+    earlier = client.replay(handle.id).divergences
+    assert "It started to wait without reaching 'do#1'" in earlier[0]
+    assert earlier[0] not in [group["difference"] for group in check()["groups"]]
+
+
+def test_job_that_a_worker_finishes_during_the_check_is_not_a_difference(monkeypatch):
+    handle = start(released)
+    find_difference = release_check.ReleaseCheck._find_difference
+
+    def finish_first(self, job):
+        programs.finish(handle)
+        return find_difference(self, job)
+
+    monkeypatch.setattr(release_check.ReleaseCheck, "_find_difference", finish_first)
+    report = check()
+    assert (report["agrees"], report["skipped"]) == (True, {"finished during the check": 1})
+
+
+def test_kind_includes_aliases_and_a_removed_kind_is_a_difference():
+    start(released)
+    start(released, kind="programs.other")
+    deploy(added, kind="programs.renamed", aliases=["programs.main"])
+    assert [group["kind"] for group in check("--kind", "programs.renamed")["groups"]] == ["programs.main"]
+    assert check("--kind", "programs.other")["agrees"]
+    del registry._by_kind["programs.other"]
+    assert "not registered" in check("--kind", "programs.other")["groups"][0]["difference"]
+
+
+async def concurrent(ctx):
+    async def branch(name):
+        await ado(name)
+        await ctx.wait_signal(name)
+        await ado(f"after {name}")
+
+    await asyncio.gather(branch("a"), branch("go"), branch("c"))
+
+
+def nested(ctx):
+    @step
+    def outer() -> None:
+        do("inner")
+        ctx.wait_signal("never")
+
+    ctx.wait_signal("go")
+    outer()
+
+
+def threads(ctx):
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(do, "abc"))
+    ctx.sleep("pause", 60)
+
+
+def children(ctx):
+    ctx.on_abort(do, "undo")
+    programs.later.enqueue("mail")
+    ctx.now()
+    ctx.call(programs.later.using(run_after=60), "child")
+
+
+def backoff(ctx):
+    do("first")
+    step(name="flaky", max_attempts=3, backoff=[600])(programs.fail_once)()
+
+
+def handled(ctx):
+    try:
+        do("charge", flaky=True)
+    except ConnectionError:
+        do("invoice")
+    while ctx.receive().payload:
+        do("reply")
+
+
+def raced(ctx):
+    ctx.first(paid=lambda: ctx.wait_signal("go"), late=lambda: ctx.sleep("deadline", 60))
+    do("ship")
+    ctx.first(a=lambda: ctx.wait_signal("a"), b=lambda: ctx.wait_signal("b"))
+
+
+@pytest.mark.parametrize("function", [concurrent, nested, threads, children, backoff, handled, raced])
+def test_unchanged_code_matches_wherever_the_job_is(function):
+    handle = start(function)
+    for act in (lambda: None, lambda: handle.signal("go"), drain, handle.freeze):
+        act()
+        report = check("--kind", "programs.main")
+        assert (report["groups"], report["replayed"]) == ([], 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ([], "either a job ID or --unfinished"),
+        (["1", "--unfinished"], "either a job ID or --unfinished"),
+        (["1", "--kind", "programs.later"], "--kind requires --unfinished"),
+        (["--unfinished", "--kind", "programs.latr"], "Unknown job kind.*programs.later"),
+    ],
+)
+def test_invalid_arguments(options, message):
+    with pytest.raises(CommandError, match=message):
+        call_command("belay_replay", *options)
