@@ -879,3 +879,22 @@ def test_partition_reads_the_tasks_argument(project):
         print([(row.input.get("shop", "")[:4], row.state) for row in map(client.get_row, range(1, 5))])
     """
     assert call(project, code) == str([(shop, "succeeded") for shop in ("a", "0000", "main", "")])
+
+
+def test_job_that_sends_a_task_again_when_it_resumes_gets_a_warning(project):
+    tasks = """
+        from django_belay import job
+
+        @job
+        def fulfill(ctx):
+            add.delay(1, 2)
+            ctx.wait_signal("packed")
+    """
+    create(project, tasks)
+    job_id = call(project, "print(fulfill.enqueue().id)")
+    project.work()
+    project.manage("belay_signal", "send", job_id, "packed")
+    project.work()
+    shown = project.manage("belay_jobs", "show", job_id).stdout
+    assert "): succeeded" in shown
+    assert "It sent the task 'shop.tasks.add' in code that runs again" in shown

@@ -31,6 +31,7 @@ from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.context.sync_context import get_attempt
+from django_belay.engine.durable.running_job import note_task_sent
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Inserted
@@ -58,7 +59,9 @@ class SenderMixin:
     def _send(self, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any) -> Any:
         if is_bridged(name, find_queue(self.app, options)):
             producer, message = JobProducer(self.app, options), _compat.without_sent_event(message)
-        return send(producer, name, message, **options)
+        result = send(producer, name, message, **options)
+        note_task_sent(name)
+        return result
 
 
 class JobProducer:

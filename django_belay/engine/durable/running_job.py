@@ -203,3 +203,10 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
         # In a transaction, the row may be new after all: an earlier run may have rolled it back.
         if list_transactions and not list_transactions():
             path_checks.note_insert(attempt.calls, attempt.run.job, instance._meta.label)
+
+
+def note_task_sent(name: str) -> None:
+    """Note that the caller has sent another framework's task, which a replay does not skip as it skips an enqueue."""
+    attempt = current_attempt.get()
+    if attempt is not None and not attempt.run.is_first and attempt.accepts_calls and is_outside_steps():
+        path_checks.note_task(attempt.calls, attempt.run.job, name)

@@ -113,6 +113,7 @@ class Calls:
         has_stopped_threads: Whether a wait has suspended the run while it had other threads, which then stop.
         background: The prefixes of the calls in the tasks that were still running when the job returned.
         early_insert: A model that the job has inserted outside its steps, and the recorded call that was still ahead.
+        early_tasks: The same call for each task that the job has sent outside its steps.
         begun: A number that grows with each durable call.
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
@@ -143,6 +144,7 @@ class Calls:
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
+        self.early_tasks: dict[str, str] = {}
         self.pool_calls: set[object] = set()
         self.has_stopped_threads = False
         self.background: tuple[str, ...] = ()
@@ -230,7 +232,7 @@ class Calls:
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):
-            path_checks.check_insert(self)
+            path_checks.check_repeats(self)
             if self.effects:
                 self.effects.settle()
                 self.effects.save_enqueued(self._services)
@@ -325,7 +327,7 @@ class Calls:
         """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
         self.check_suspended()
         self.begun += 1
-        path_checks.check_insert(self)
+        path_checks.check_repeats(self)
         self.cleanup.begin_call()
         for name in self.cleanup.find_markers(self.sequence):
             marker = DeferredRecord(

@@ -99,15 +99,33 @@ def check_transaction(calls: Calls) -> None:
 
 def note_insert(calls: Calls, job: Job, model: str) -> None:
     """Note a row that the job has created outside its steps, at a point that an earlier run may have passed."""
-    history = calls.history
-    later = (
-        without_until(history.get_last_call()) if history.is_replaying() else _find_skipped_retry(calls, job)
-    )
-    if later and not is_concurrent(calls):
+    if later := _find_call_ahead(calls, job):
         calls.early_insert = model, later
 
 
-def check_insert(calls: Calls) -> None:
+def note_task(calls: Calls, job: Job, task: str) -> None:
+    """Like ``note_insert()``, for another framework's task that the job has sent."""
+    if later := _find_call_ahead(calls, job):
+        calls.early_tasks[task] = later
+
+
+def _find_call_ahead(calls: Calls, job: Job) -> str | None:
+    """Return the last call of the earlier runs, if the caller's code comes before it."""
+    history = calls.history
+    if is_concurrent(calls):
+        return None
+    return (
+        without_until(history.get_last_call()) if history.is_replaying() else _find_skipped_retry(calls, job)
+    )
+
+
+def check_repeats(calls: Calls) -> None:
+    """Report the noted rows and tasks once the run has reached that last call, which shows that it is replaying."""
+    for task, later in list(calls.early_tasks.items()):
+        if later in calls.history.used:
+            calls.early_tasks.pop(task, None)
+            problem = f"It sent the task {task!r} in code that runs again whenever the job resumes."
+            calls.steps.divergences.warn(problem, "Send the task in a step.")
     if calls.early_insert and calls.early_insert[1] in calls.history.used:
         problem = f"It created a row of {calls.early_insert[0]} in code that an earlier run had already run."
         calls.diverge(problem, "Create the row in a step.")
