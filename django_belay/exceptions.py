@@ -301,7 +301,7 @@ class StepMismatch(BelayError):
 
 
 class ReplayDiverged(StepMismatch):
-    """A run left its step history while ``BELAY["STRICT_REPLAY"]`` is enabled. The job fails without a retry."""
+    """A run left its step history while ``BELAY["STRICT_REPLAY"]`` is enabled. The job is not retried."""
 
 
 class NotReplayable(BelayError, ValueError):

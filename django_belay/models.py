@@ -25,6 +25,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
 from django_belay.contract.names import is_reserved, parse_job_scope, sleep_step
+from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.contract.state import INCOMPLETE, TERMINAL
 from django_belay.deferred import Deferred, set_fallback
 from django_belay.exceptions import ReadOnly
@@ -166,8 +167,12 @@ class JobQuerySet(ReadOnlyQuerySet):
         return self.filter(state="held")
 
     def paused(self) -> JobQuerySet:
-        """Return jobs that an operator has frozen."""
+        """Return frozen jobs."""
         return self.filter(state="paused")
+
+    def mismatched(self) -> JobQuerySet:
+        """Return the jobs that are frozen because their code doesn't match their step history."""
+        return self.filter(state="paused", await_scope__startswith=MISMATCH_SCOPE)
 
     def succeeded(self) -> JobQuerySet:
         """Return jobs that succeeded."""

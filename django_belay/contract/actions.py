@@ -241,7 +241,9 @@ class Unfreeze(Transition):
     def get_changes(self, job: Subject, now: datetime) -> Changes:
         if job.signal_present:
             return transition.wake(now)
-        return Changes(state="awaiting" if job.is_waiting else "ready", keep_ready_at=True)
+        return Changes(
+            state="awaiting" if job.is_waiting else "ready", keep_ready_at=True, keep_await=job.is_waiting
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

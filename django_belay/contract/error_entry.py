@@ -15,7 +15,7 @@ from typing import Final
 
 from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STORED_CLASS_PATHS
-from django_belay.contract.outcome import iso
+from django_belay.contract.outcome import DIFFERENCE, iso
 from django_belay.contract.state import State
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
@@ -34,6 +34,8 @@ MARKS: Final = ("dismissed", "expected")
 
 #: The key of the recorded call, and of the call that a run made in its place.
 MISMATCH: Final = "mismatch"
+#: The key that is true in the entry of an attempt that froze its job.
+FROZEN: Final = "frozen"
 
 _MISMATCH: Final = "_belay_mismatch"
 _STEPS: Final = "_belay_steps"
@@ -169,7 +171,9 @@ def mark_dismissed(errors: JSON) -> list[JSON]:
     return [*earlier, {**(last if isinstance(last, dict) else {"error": last}), "dismissed": True}]
 
 
-_ESSENTIAL_KEYS: Final = frozenset({"error", "reason", "type", "location", "at", "traceback", "detail"})
+_ESSENTIAL_KEYS: Final = frozenset(
+    {"error", "reason", "type", "location", "at", "traceback", "detail", DIFFERENCE}
+)
 
 
 def _clean_key(key: object) -> str:

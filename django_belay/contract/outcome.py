@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, TypeAlias, assert_never
@@ -12,6 +13,10 @@ from django_belay.contract.state import State
 CANCEL_REQUESTED: Final = "cancel_requested"
 #: The value of both await columns while a job waits for the first of several signals. See ``wait_record``.
 ANY_SIGNAL: Final = "$any"
+#: The prefix of the ``await_scope`` of a job that ``Frozen`` has paused. It has no ``await_name``.
+MISMATCH_SCOPE: Final = "$mismatch:"
+#: The key of an error entry that says how the job's code differs from its step history.
+DIFFERENCE: Final = "difference"
 
 
 @dataclass(slots=True, frozen=True)
@@ -39,6 +44,27 @@ class Failed:
     """The job failed and will not be retried automatically."""
 
     error: dict[str, JSON]
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Frozen:
+    """The job's code doesn't match its step history, so it is paused instead of failed.
+
+    This has the effect of an ack to ``ready`` and of the ``Freeze`` action, in one write. The contract has no such
+    outcome (§4, §8.6).
+
+    Attributes:
+        attempts: The number of attempts to give back, including the one that has just ended.
+    """
+
+    error: dict[str, JSON]
+    attempts: int
+
+    @property
+    def scope(self) -> str:
+        """The ``await_scope`` that tells the job from those that an operator froze, and groups it by difference."""
+        difference = str(self.error.get(DIFFERENCE)).encode(errors="replace")
+        return MISMATCH_SCOPE + hashlib.sha256(difference).hexdigest()[:16]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -88,7 +114,7 @@ class Awaiting:
         return list(dict.fromkeys(signals))
 
 
-Outcome: TypeAlias = Succeeded | Continued | Retried | Failed | Cancelled | Snoozed | Awaiting
+Outcome: TypeAlias = Succeeded | Continued | Retried | Failed | Frozen | Cancelled | Snoozed | Awaiting
 
 
 @dataclass(slots=True, kw_only=True)
@@ -126,8 +152,8 @@ def apply_outcome(
         signal_present: Whether the awaited signal already exists, checked under the scope locks. If so, the
             job becomes ``ready`` instead of ``awaiting``.
     """
-    if cancel_requested and isinstance(outcome, Continued | Retried | Snoozed | Awaiting):
-        error = outcome.error if isinstance(outcome, Retried) else None
+    if cancel_requested and isinstance(outcome, Continued | Retried | Frozen | Snoozed | Awaiting):
+        error = outcome.error if isinstance(outcome, Retried | Frozen) else None
         return _cancelled(CANCEL_REQUESTED, now=now, error=error)
     match outcome:
         case Succeeded(result):
@@ -138,6 +164,15 @@ def apply_outcome(
             return Changes(state="ready", ready_at=ready_at, error=error)
         case Failed(error=error):
             return Changes(state="failed", keep_ready_at=True, error=error, finished_at=now)
+        case Frozen(error=error, attempts=attempts):
+            return Changes(
+                state="paused",
+                ready_at=now,
+                attempt_delta=-attempts,
+                error=error,
+                await_scope=outcome.scope,
+                keep_await=False,
+            )
         case Cancelled(reason=reason):
             return _cancelled(reason, now=now)
         case Snoozed(until=until):

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta, tzinfo
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from django_belay import parsing
 from django_belay.contract import queue_opts
@@ -180,7 +180,9 @@ class BaseSettings:
     max_signal_bytes: int = setting(262_144, Section.integer, key="MAX_SIGNAL_BYTES", maximum=MAX_STEP_BYTES)
     max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
     strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
-    strict_replay: bool = setting(False, Section.flag, key="STRICT_REPLAY")
+    strict_replay: bool | Literal["freeze"] = setting(
+        False, Section.flag_or, key="STRICT_REPLAY", literal="freeze"
+    )
     job_logs: bool = setting(False, Section.flag, key="JOB_LOGS")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")

@@ -17,6 +17,7 @@ from django_belay.contract.outcome import (
     Cancelled,
     Continued,
     Failed,
+    Frozen,
     Outcome,
     Retried,
     Snoozed,
@@ -42,6 +43,7 @@ _OUTCOME_NAMES: dict[type[Any], str] = {
     Continued: "succeeded",
     Retried: "retry",
     Failed: "failed",
+    Frozen: "frozen",
     Cancelled: "cancelled",
     Snoozed: "snooze",
     Awaiting: "await",
@@ -95,7 +97,7 @@ class Hooks:
     job_finished: Callable[[Job, StoredOutcome | None, float], None] | None = None
     wants_start: Callable[[], bool] = lambda: True
     wants_outcome: Callable[[str], bool] = lambda kind: False
-    attempt_failed: Callable[[Job, Retried | Failed, BaseException], None] | None = None
+    attempt_failed: Callable[[Job, Retried | Failed | Frozen, BaseException], None] | None = None
     around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext
     lease_lost: Callable[[Job], None] | None = None
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None

@@ -206,6 +206,7 @@ _rate("$imported:<job>:<time>", "A receipt that prevents a second import of a jo
 
 # The keys that mark a stored JSON object.
 _value = partial(_declare, Place.VALUE)
+_value(outcome.MISMATCH_SCOPE + "<digest>", "The `await_scope` of a job that a mismatch froze.")
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
 _value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")

@@ -21,7 +21,7 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
-from django_belay.engine.execution.runner import snooze_for_newer_code
+from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.inputs.signatures import read_signature
 from django_belay.inputs.tasks import TaskCodec
@@ -101,12 +101,13 @@ def _run(
             value = async_to_sync(_await_task)(attempt, partial(task.acall, *leading, *args, **kwargs))
         else:
             value = task.call(*leading, *args, **kwargs)  # An async task gets a new event loop.
-    except TypeError:
+    except TypeError as raised:
         # Checked only now, because a decorator may consume arguments that the signature lacks.
         try:
             read_signature(task.func).bind_partial(*leading, *args, **kwargs)
         except TypeError as error:
             snooze_for_newer_code(attempt.services, ctx.job, error)
+            note_rejected_input(attempt, raised)
         raise
     try:
         return to_json(value)

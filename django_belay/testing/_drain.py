@@ -16,7 +16,7 @@ from django_belay._api.async_wrappers import make_async
 from django_belay._api.results import this_thread
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
+from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, storage_for_drain
 from django_belay.engine.clock import Clock
@@ -56,8 +56,8 @@ class DrainedRun:
     """One attempt that ``drain()`` ran.
 
     Attributes:
-        outcome: ``succeeded``, ``retry``, ``failed``, ``cancelled``, ``snooze`` or ``await``. It is ``lost``
-            if the attempt lost its lease and stored nothing.
+        outcome: ``succeeded``, ``retry``, ``failed``, ``frozen``, ``cancelled``, ``snooze`` or ``await``. It is
+            ``lost`` if the attempt lost its lease and stored nothing.
         state: The job's state after the attempt, or ``None`` if the lease was lost.
         error: The exception that caused the failure or retry, if any.
     """
@@ -128,7 +128,8 @@ def drain(
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
-        StepMismatch: ``interrupt`` is true, and a job would not survive a crash or a wait unchanged.
+        StepMismatch: ``interrupt`` is true, and a job would not survive a crash or a wait unchanged. Whatever
+            the arguments, the error that froze a job is raised too, after storing that outcome.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
     if _thread.is_draining:
@@ -188,6 +189,7 @@ class _Drain:
         self._storage = storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
+        self._is_nested = False
         self._interrupt, self._interruptions = interrupt, Interruptions()
         self._error: BaseException | None = None
         options = conf.worker_options()
@@ -277,7 +279,7 @@ class _Drain:
             self._execute(job, claimed_at)
         ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
-        if self._error is None and isinstance(outcome, Failed | Retried):
+        if self._error is None and isinstance(outcome, Failed | Frozen | Retried):
             self._error = _error_from_entry(job, outcome.error)
         self._runs.append(
             DrainedRun(
@@ -314,6 +316,7 @@ class _Drain:
     def _run_while_blocked(self) -> None:
         """Run the due jobs of all queues, as other workers would while a job waits for a result."""
         others = _Drain(self._storage, None, limit=None, raise_failures=False, interrupt=False)
+        others._is_nested = True  # Its errors must not be raised in the code of the waiting job.
         others._run_due()
         self._runs += others._runs
 
@@ -345,6 +348,8 @@ class _Drain:
     def _raise_if_needed(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
             raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
+        if run.outcome == "frozen" and run.error is not None and not self._is_nested:
+            raise run.error  # In production, an alert would report it.
         must_raise = self._raise_failures or (self._interrupt and isinstance(run.error, StepMismatch))
         if must_raise and run.outcome in ("failed", "retry") and run.error is not None:
             raise run.error

@@ -16,7 +16,16 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import CANCEL_REQUESTED, Continued, Failed, Outcome, Retried, Succeeded
+from django_belay.contract.outcome import (
+    CANCEL_REQUESTED,
+    DIFFERENCE,
+    Continued,
+    Failed,
+    Frozen,
+    Outcome,
+    Retried,
+    Succeeded,
+)
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.outcomes import build_error_entry, classify_exception, is_expected
 from django_belay.engine.run import Interrupted, Run
@@ -142,7 +151,7 @@ class Finisher:
     def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
         self._services.rollups.count_run(result.run, outcome, duration_s)
-        if isinstance(outcome, Retried | Failed):
+        if isinstance(outcome, Retried | Failed | Frozen):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
         result.references = sys.getrefcount(result.error)
         _log_outcome(job, outcome, duration_s, result.error, self._log_level)
@@ -227,6 +236,16 @@ def _log_outcome(
             detail,
             " (details omitted because the input is encrypted; see the job's errors)" if is_secret else "",
             exc_info=None if is_secret or is_deliberate else error,
+            extra=job_log_fields(job, outcome, duration_s),
+        )
+    elif type(outcome) is Frozen:
+        worker_log.error(
+            "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
+            "Roll back or fix the code, and then run: belay_jobs unfreeze --mismatched",
+            job.id,
+            job.kind,
+            clean_text(str(outcome.error[DIFFERENCE]), max_bytes=300),
+            exc_info=None if is_encrypted(job.input) else error,
             extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Retried:

@@ -15,7 +15,7 @@ from typing import Any
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.outcome import Failed
+from django_belay.contract.outcome import Failed, Frozen, Snoozed
 from django_belay.engine.rows import RowBuilder
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -26,6 +26,7 @@ from django_belay.storage.base import Ack
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
 DEPLOYMENT_WINDOW = timedelta(hours=1)
+UNFROZEN_DELAY = timedelta(minutes=1)
 
 
 def _get_on_failure(services: Services, kind: str) -> str | None:
@@ -94,7 +95,11 @@ def build_fallback_ack(services: Services, ack: Ack, error: Exception) -> Ack:
     """Return a failure ack for an outcome that the storage rejected, such as an oversized result.
 
     If the outcome was already a failure, omit its ``on_failure`` job, which may have caused the rejection.
+    A job that cannot be frozen, as by the journal owner of an earlier release, is snoozed so that it undoes nothing.
     """
+    if type(ack.outcome) is Frozen:
+        worker_log.error("Could not freeze job %s; snoozing it: %s", ack.lease.job_id, error)
+        return replace(ack, outcome=Snoozed(until=services.clock.now() + UNFROZEN_DELAY))
     reason = named_entry(
         "the end of the job could not be stored",
         attempt=ack.lease.attempt,

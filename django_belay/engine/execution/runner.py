@@ -43,6 +43,7 @@ from django_belay.inputs import ModelArguments
 from django_belay.records.batch import decode_arguments
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
@@ -211,7 +212,7 @@ class Runner:
         attempt = get_attempt(context)
         definition = attempt.run.definition
         arguments = (context,) if definition.takes_context else ()
-        function = partial(definition.function, *arguments, **self._decode_input(attempt.run))
+        function = partial(definition.function, *arguments, **self._decode_arguments(attempt))
         if self._is_late(attempt):
             self._confirm_start(attempt.run, [attempt.run])
         return attempt.call(partial(job_call.call, attempt, function))
@@ -231,7 +232,7 @@ class Runner:
         def call(_context: JobContext) -> Any:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (get_async_context(attempt),) if run.definition.takes_context else ()
-            function = partial(run.definition.function, *arguments, **self._decode_input(run))
+            function = partial(run.definition.function, *arguments, **self._decode_arguments(attempt))
             start = partial(attempt.call_async, partial(job_call.call_async, attempt, function))
             return start_late(start) if self._is_late(attempt) else start()
 
@@ -301,6 +302,13 @@ class Runner:
             run.exit_if_forked()
             context.refund()
 
+    def _decode_arguments(self, attempt: Attempt) -> dict[str, Any]:
+        try:
+            return self._decode_input(attempt.run)
+        except InvalidInput as error:
+            note_rejected_input(attempt, error)
+            raise
+
     def _decode_input(self, run: Run) -> dict[str, Any]:
         """Decrypt a job's input and convert it to keyword arguments."""
         check_input_not_erased(run.job.id, run.job.input)
@@ -364,6 +372,13 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
         extra=job_log_fields(job),
     )
     raise Decline(now + delay)
+
+
+def note_rejected_input(attempt: Attempt, error: Exception) -> None:
+    """Treat invalid arguments as a mismatch if the job has a step history, because earlier code accepted them."""
+    names = attempt.steps.names() if attempt.has_calls and attempt.steps.has_history else ()
+    if not all(name.startswith(ATTEMPT_STEP) for name in names):
+        attempt.calls.mismatch(error, "It no longer accepts the arguments that an earlier run accepted.")
 
 
 def build_start_failure(job: Job, error: BaseException, *, now: datetime) -> Ack:

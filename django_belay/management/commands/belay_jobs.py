@@ -372,6 +372,11 @@ def _add_filters(parser: CommandParser) -> None:
     )
     arguments.add_list(parser, "--queue", help="Only jobs in this queue.")
     arguments.add_list(parser, "--kind", help="Only jobs of this kind.")
+    parser.add_argument(
+        "--mismatched",
+        action="store_true",
+        help="Only jobs that are frozen because their code doesn't match their step history.",
+    )
     parser.add_argument("--workflow", type=clean, metavar="ID", help="Only jobs in this workflow.")
     parser.add_argument(
         "--since",
@@ -398,6 +403,7 @@ def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[st
     since, text = options["since"], options["search"]
     shared = {
         "workflow_id": options["workflow"],
+        "mismatched": options["mismatched"] or None,
         "since": None if since is None else arguments.get_timestamp("--since", since, past=True),
         "terms": None if text is None else arguments.parse("--search", parse_terms, str(text)),
     }
@@ -425,7 +431,7 @@ def _is_retrying(criteria: Mapping[str, Any]) -> bool:
 
 
 def _needs_models(criteria: Mapping[str, Any]) -> bool:
-    return "terms" in criteria or _is_retrying(criteria)
+    return "terms" in criteria or "mismatched" in criteria or _is_retrying(criteria)
 
 
 def _find(
@@ -451,7 +457,9 @@ def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) 
 def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: int) -> Iterator[JobHandle]:
     wait_for_index()
     jobs = filter_terms(failures.stored_jobs(), criteria.get("terms", ()))
-    stored = {name: value for name, value in criteria.items() if name != "terms"}
+    stored = {name: value for name, value in criteria.items() if name not in ("terms", "mismatched")}
+    if "mismatched" in criteria:
+        jobs = jobs.mismatched()
     if _is_retrying(criteria):
         jobs, stored["states"] = jobs.retrying(), ["ready"]
     client.check_filter(client.JobFilter(**stored))

@@ -122,7 +122,7 @@ def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Para
             record.update(set_ready_at=True, ready_at=change.ready_at)
         if change.keep_await:
             record["keep_await"] = True
-        elif change.await_name is not None:
+        elif change.await_scope is not None:
             record.update(await_scope=change.await_scope, await_name=change.await_name)
         records.append(record)
     return {"changes": json_text(records)}

@@ -135,13 +135,14 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
                     "Call next() in the job, and pass the item to the step.",
                 )
             elif earlier:
-                raise calls.replace_stop(
-                    StepMismatch(
-                        f"Job {attempt.run.job.id} called step {step!r} with an iterator or file in {parameter!r} "
-                        f"that step {earlier!r} used in an earlier run, which a replay does not repeat. "
-                        "Pass each step a list, or open the file in the step."
-                    )
+                problem = (
+                    f"called step {step!r} with an iterator or file in {parameter!r} that step {earlier!r} "
+                    "used in an earlier run, which a replay does not repeat."
                 )
+                error = StepMismatch(
+                    f"Job {attempt.run.job.id} {problem} Pass each step a list, or open the file in the step."
+                )
+                raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))
         for part, _ in (*argument.containers, *argument.watched):
             change = calls.lost_changes.get(id(part))
             if change:

@@ -85,14 +85,15 @@ class ChildCall:
                     CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
                 )
             if read_value(record)["input"] not in digests:
+                problem = f"called {name!r}, but an earlier run passed different arguments."
                 error = StepMismatch(
-                    f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
+                    f"Job {attempt.run.job.id} {problem} "
                     "Compute changing values, such as the time or a query's results, in a step. If the code has "
                     "changed, revert the change or guard it with patched(). "
                     f"To repeat the job's work from {name!r} instead, fork it from there."
                 )
                 note_mismatch(error, SPAWN + name, SPAWN + name)
-                raise calls.replace_stop(error)
+                raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))
         ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
 
     def create_wait(self) -> ChildrenWait:
@@ -115,4 +116,9 @@ class ChildCall:
         try:
             return self._codec.decode(results[0])
         except JsonError as error:
-            raise error.as_invalid_input("result") from error.__cause__
+            difference = (
+                f"The result of its call of {self._job.definition.kind} does not match the return annotation."
+            )
+            raise self._attempt.calls.mismatch(
+                error.as_invalid_input("result"), difference
+            ) from error.__cause__

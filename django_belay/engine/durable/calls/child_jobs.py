@@ -169,9 +169,12 @@ class ChildJobs:
         keys = [names.spawn_key(parent_id, name, index) for index in range(count + 1)]
         ids_by_key = self._steps.retry(lambda: self._services.storage.find_spawned(parent_id, keys))
         if keys.pop() in ids_by_key:
-            raise SpawnChanged(
+            error = SpawnChanged(
                 f"Job {parent_id} passed {format_count(count, 'input')} to spawn {name!r}, but an earlier "
                 "attempt passed more. Compute the inputs in a step so that every attempt uses the same ones."
+            )
+            raise self._calls.mismatch(
+                error, f"It passed fewer inputs to spawn {name!r} than an earlier run."
             )
         missing = [key for key in keys if key not in ids_by_key]
         if missing:

@@ -41,6 +41,7 @@ from django_belay.engine.durable.history.steps import RecordedValue, Steps, chec
 from django_belay.engine.durable.history.streams import SkippedStreams
 from django_belay.engine.durable.waits.base import BranchBlocked, Wait
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
+from django_belay.engine.mismatches import find_difference, note_difference
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -268,6 +269,13 @@ class Calls:
             self.replace_stop(error)
             raise
 
+    def mismatch(self, error: Exception, difference: str) -> Exception:
+        """Return an error that shows that the code doesn't match the history. If that freezes jobs, stop the run."""
+        if self.steps.divergences.freezes:
+            note_difference(error, difference)
+            self.request_stop(error)
+        return error
+
     def _save_divergences(self) -> None:
         if self.steps.divergences.has_unsaved:
             with self._run.uninterrupted(), self._lock:
@@ -429,6 +437,8 @@ class Calls:
 
     def is_recorded(self, error: BaseException) -> bool:
         """Return whether an exception is, contains or stands for one that the job has moved past."""
+        if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
+            return False
         return bool(handlers.find_sources(self, error, [*self.recorded_errors, *self.final_errors]))
 
     def record_started(self, sequence: CallSequence) -> None:

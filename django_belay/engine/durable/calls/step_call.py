@@ -498,15 +498,16 @@ class StepCall:
                 )
             yield TICK_S
 
-    def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
+    def _raise_mismatch(self, problem: str, advice: str = "", *, detail: str = "") -> NoReturn:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
         error = StepMismatch(
-            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}{detail}. {advice}{_GUARD_CHANGE} "
             f"To repeat the job's work from {origin} instead, fork it from there."
         )
         if recorded:
             note_mismatch(error, recorded.call, self._name)
+        self._calls.mismatch(error, f"It called step {self._name!r}, but {problem}.")
         raise self._calls.request_stop(error)
 
     def _is_recorded(self) -> bool:
@@ -690,5 +691,6 @@ class StepCall:
             return self._codec.decode(unwrap(data))
         except JsonError as error:
             self._raise_mismatch(
-                f"its recorded value does not match its return annotation (value{error.short_path}: {error.message})"
+                "its recorded value does not match its return annotation",
+                detail=f" (value{error.short_path}: {error.message})",
             )

@@ -307,6 +307,7 @@ class Cleanup:
                 f"It was cancelled in the code after {self._stops_at!r}, so its cleanup had to stop before that "
                 "call.",
                 _CHECK_BY_HAND,
+                is_fixable=False,
             )
             return
         history = self._steps.history

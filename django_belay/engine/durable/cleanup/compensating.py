@@ -12,12 +12,13 @@ from asgiref.sync import async_to_sync, iscoroutinefunction
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
+from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.cleanup import known_steps, stored_arguments
 from django_belay.engine.durable.cleanup.compensations import RESULT, decrypt
 from django_belay.engine.durable.cleanup.ownership import take_compensations
-from django_belay.exceptions import Cancel, Snooze
+from django_belay.exceptions import Cancel, InvalidInput, Snooze
 from django_belay.inputs import InputCodec
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.cleanup import COMPENSATING, Cancellation
@@ -54,12 +55,19 @@ def _compensate(**_input: Any) -> None:
         call = read_value(declaration)
         step = known_steps.find_step(call["module"], call["step"])
         if step is None:
-            raise LookupError(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
+            problem = f"The compensation {call['step']!r} is no longer a step of {call['module']}."
+            raise attempt.calls.mismatch(LookupError(problem), problem)
         undone = find_undone_step(declaration.name)
-        if undone:
-            arguments = _read_undo_arguments(attempt, step, call, recorded.get(undone))
-        else:
-            arguments = stored_arguments.decode(attempt.services, step, decrypt(attempt, call["input"]))
+        try:
+            if undone:
+                arguments = _read_undo_arguments(attempt, step, call, recorded.get(undone))
+            else:
+                arguments = stored_arguments.decode(attempt.services, step, decrypt(attempt, call["input"]))
+        except (InvalidInput, JsonError) as error:
+            attempt.calls.mismatch(
+                error, f"The compensation {call['step']!r} no longer accepts its stored arguments."
+            )
+            raise
         function = partial(step, **arguments)
         if iscoroutinefunction(step):
             async_to_sync(_await)(function)
@@ -76,9 +84,8 @@ def _read_undo_arguments(
         return arguments
     definition = known_steps.find_undone(undo, call["undoes"])
     if definition is None:
-        raise LookupError(
-            f"The compensation {call['step']!r} is no longer the undo of a step {call['undoes']!r}."
-        )
+        problem = f"The compensation {call['step']!r} is no longer the undo of a step {call['undoes']!r}."
+        raise attempt.calls.mismatch(LookupError(problem), problem)
     return {**arguments, RESULT: None if result is None else definition.codec.decode(read_value(result))}
 
 

@@ -8,6 +8,7 @@ from datetime import datetime
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
+from django_belay.engine.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -22,18 +23,24 @@ class Divergences:
 
     Attributes:
         is_strict: Whether a divergence fails the job. A read-only replay only collects them.
+        freezes: Whether a mismatch freezes the job instead of failing it.
     """
 
     def __init__(self, run: Run, services: Services, *, is_read_only: bool) -> None:
         self._run, self._services, self._is_read_only = run, services, is_read_only
-        self.is_strict = services.options.strict_replay and not is_read_only
+        self.is_strict = bool(services.options.strict_replay) and not is_read_only
+        self.freezes = self.is_strict and services.options.strict_replay == "freeze"
+        self._difference: str | None = None
         self.found: list[str] = []
         self._reports: list[str] = []
         self._saved = 0
         self._save_lock = threading.Lock()
 
-    def add(self, problem: str, cure: str) -> None:
+    def add(self, problem: str, cure: str, *, is_fixable: bool = True) -> None:
+        """Report a divergence. If other code would diverge too, it is not fixable and never freezes the job."""
         text = f"{problem} {cure}"
+        if is_fixable and self._difference is None:
+            self._difference = problem
         if text not in self.found and len(self.found) < MAX_DIVERGENCES:
             self.found.append(text)
             if not self.is_strict:
@@ -51,7 +58,10 @@ class Divergences:
     def check(self) -> None:
         """Raise ``ReplayDiverged`` if the run must fail, even if the job's code has caught that before."""
         if self.is_strict and self.found:
-            raise ReplayDiverged(f"Job {self._run.job.id} diverged from its step history. {self.found[0]}")
+            error = ReplayDiverged(f"Job {self._run.job.id} diverged from its step history. {self.found[0]}")
+            if self.freezes and self._difference:
+                note_difference(error, self._difference)
+            raise error
 
     @property
     def has_unsaved(self) -> bool:

@@ -83,12 +83,14 @@ class Race:
 
     def _replay(self, name: str) -> Winner:
         if name not in self._branches:
-            raise self._calls.replace_stop(
-                StepMismatch(
-                    f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
-                    "first in an earlier run. If the code has changed, revert the change or guard it with patched()."
-                )
+            problem = (
+                f"called ctx.first() without the branch {name!r}, which finished first in an earlier run."
             )
+            error = StepMismatch(
+                f"Job {self._attempt.run.job.id} {problem} "
+                "If the code has changed, revert the change or guard it with patched()."
+            )
+            raise self._calls.replace_stop(self._calls.mismatch(error, f"It {problem}"))
         try:
             return name, self._call_branch(name)
         finally:

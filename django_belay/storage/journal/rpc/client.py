@@ -21,7 +21,7 @@ from django_belay.contract.actions import Action, Cancel
 from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import Job, Lease, NewJob
-from django_belay.contract.outcome import Cancelled, Failed, Retried
+from django_belay.contract.outcome import Cancelled, Failed, Frozen, Retried
 from django_belay.exceptions import JournalFull
 from django_belay.storage.base import (
     Ack,
@@ -237,7 +237,7 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
 def _sanitize_ack(ack: Ack) -> Ack:
     """Return the ack with its error or cancel reason sanitized, so that it can be encoded and stored."""
     match ack.outcome:
-        case Retried() | Failed() as outcome:
+        case Retried() | Failed() | Frozen() as outcome:
             return replace(ack, outcome=replace(outcome, error=storable_entry(outcome.error)))
         case Cancelled(reason=reason):
             return replace(ack, outcome=Cancelled(reason=_sanitize_reason(reason)))

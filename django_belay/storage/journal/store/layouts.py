@@ -64,6 +64,7 @@ ENCODED_FIELDS: Final = {
     "Event": "job_id seq payload inserted_at",
     "Expired": "job_id kind attempt",
     "Failed": "error",
+    "Frozen": "error attempts",
     "Job": (
         "id kind queue state input meta priority attempt max_attempts partition_key ready_at lease_until "
         "leased_by await_scope await_name workflow_id wf_name wf_deps wf_ignore cron_name cron_slot "

@@ -1,0 +1,388 @@
+"""With STRICT_REPLAY = "freeze", a job whose code doesn't match its history is frozen, and nothing is undone."""
+
+import asyncio
+import contextlib
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_belay import client, current_context, job, step
+from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, StepMismatch
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, fail_once, later, start
+
+clock = programs.clock
+
+
+@pytest.fixture(autouse=True)
+def freeze_mismatches(clock):
+    with override_belay(STRICT_REPLAY="freeze"):
+        yield
+
+
+@step
+def refund():
+    done.append("refund")
+
+
+@step(undo=refund)
+def charge():
+    done.append("charge")
+
+
+@step
+def screen():
+    done.append("screen")
+
+
+def buy(ctx):
+    charge()
+    ctx.wait_signal("go")
+    do("ship")
+
+
+def changed(ctx):
+    screen()
+    buy(ctx)
+
+
+def run_all():
+    """Run all jobs, as workers would, and return the errors that froze them."""
+    errors = []
+    for _ in range(20):
+        try:
+            drain(with_scheduled=True)
+        except Exception as error:
+            errors.append(error)
+        else:
+            return errors
+    raise AssertionError(errors)
+
+
+def break_job(old=buy, new=changed, **options):
+    """Start a job, deploy other code, and return the job once it has had all its attempts."""
+    handle = start(old, **options)
+    deploy(new, **options)
+    handle.signal("go")
+    run_all()
+    return handle.refresh()
+
+
+def belay_jobs(*arguments):
+    call_command("belay_jobs", *map(str, arguments), stdout=(out := StringIO()), stderr=out)
+    return out.getvalue()
+
+
+def roll_back(handle, old=buy, **options):
+    deploy(old, **options)
+    belay_jobs("unfreeze", "--mismatched")
+    assert run_all() == []
+    return handle.refresh().state
+
+
+def refunds_in_handler(ctx):
+    try:
+        changed(ctx)
+    except Exception:
+        refund()
+        raise
+
+
+def refunds_in_finally(ctx):
+    try:
+        changed(ctx)
+    finally:
+        refund()
+
+
+def enqueues_in_handler(ctx):
+    try:
+        changed(ctx)
+    except Exception:
+        later.enqueue("refund")
+        raise
+
+
+def handled_by(handler):
+    def function(ctx):
+        try:
+            changed(ctx)
+        except Exception:
+            handler(ctx)
+
+    return function
+
+
+def throw(error):
+    raise error
+
+
+CHANGES = {
+    "added step": changed,
+    "removed step": lambda ctx: [ctx.wait_signal("go"), do("ship")],
+    "early return": lambda ctx: None,
+    "other wait": lambda ctx: ctx.wait_signal("other"),
+    "except": refunds_in_handler,
+    "finally": refunds_in_finally,
+    "enqueue in except": enqueues_in_handler,
+    "swallowed": handled_by(lambda ctx: None),
+    "fallback": handled_by(lambda ctx: ctx.step("refund", lambda: done.append("refund"))),
+    "child job": handled_by(lambda ctx: ctx.call(later, what="refund")),
+    "ctx.fail()": handled_by(lambda ctx: ctx.fail("no")),
+    "ctx.cancel()": handled_by(lambda ctx: ctx.cancel("no")),
+    "other error": handled_by(lambda ctx: throw(ExceptionGroup("", [ValueError()]))),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_rollback_saves_the_order(change):
+    handle = break_job(new=CHANGES[change])
+    assert (handle.state, done, cleanup_jobs()) == ("paused", ["charge"], [])
+    assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
+
+
+@pytest.mark.parametrize(
+    "options", [{"max_attempts": 1}, {"give_up_on": [Exception]}, {"retry_on": [OSError]}]
+)
+def test_first_mismatch_freezes_a_job_that_has_no_retry(options):
+    handle = break_job(**options)
+    assert (handle.state, len(handle.job.errors)) == ("paused", 1)
+    assert handle.unfreeze().state == "ready"
+    assert (roll_back(handle, **options), done) == ("succeeded", ["charge", "ship"])
+
+
+def test_mismatch_is_retried_first_because_another_worker_may_have_the_right_code():
+    handle = start(buy)
+    deploy(changed)
+    handle.signal("go")
+    assert drain().counts == {"retry": 1}
+    assert roll_back(handle) == "succeeded"
+
+
+def test_job_gets_back_only_the_attempts_that_mismatches_took():
+    def flaky(ctx):
+        charge()
+        fail_once("before")
+        ctx.wait_signal("go")
+        fail_once("after")
+
+    handle = deploy(flaky).enqueue()
+    run_all()
+    deploy(changed)
+    handle.signal("go")
+    for errors in (3, 5):
+        run_all()
+        assert (handle.refresh().state, handle.job.attempt, len(handle.job.errors)) == ("paused", 1, errors)
+        handle.unfreeze()
+    assert (roll_back(handle, flaky), handle.job.attempt, done) == ("succeeded", 3, ["charge"])
+
+
+def test_true_still_fails_and_undoes():
+    with override_belay(STRICT_REPLAY=True):
+        handle = break_job()
+    assert (handle.state, done) == ("failed", ["charge", "refund"])
+    assert handle.job.errors[-1].keys().isdisjoint({"difference", "frozen"})
+
+
+def test_real_failure_is_still_undone():
+    handle = break_job(new=lambda ctx: [buy(ctx), 1 / 0])
+    assert (handle.state, done) == ("failed", ["charge", "ship", "refund"])
+
+
+@pytest.mark.parametrize(("new", "error"), [(changed, StepMismatch), (lambda ctx: None, ReplayDiverged)])
+def test_drain_raises_the_error_that_froze_a_job(new, error):
+    handle = start(buy, max_attempts=1)
+    deploy(new)
+    handle.signal("go")
+    with pytest.raises(error):
+        drain()
+    assert handle.refresh().state == "paused"
+
+
+def test_on_failure_does_not_run():
+    @job(kind="programs.failed")
+    def failed(job_id):
+        done.append("on_failure")
+
+    assert (break_job(on_failure=failed).state, done) == ("paused", ["charge"])
+
+
+def test_job_keeps_its_key_its_turn_and_its_signals(clock):
+    options = {"unique": True, "serial": True}
+    handle = break_job(**options)
+    clock.advance(400 * 86_400)
+    assert deploy(buy, **options).enqueue().id == handle.id
+    assert run_all() == []
+    assert (roll_back(handle, **options), done) == ("succeeded", ["charge", "ship"])
+
+
+def test_parent_keeps_waiting():
+    child = deploy(buy)
+    parent = start(lambda ctx: ctx.call(child), kind="programs.parent")
+    [handle] = client.list_jobs(kind="programs.main")
+    deploy(changed)
+    handle.signal("go")
+    run_all()
+    assert (handle.refresh().state, parent.refresh().state) == ("paused", "awaiting")
+    assert (roll_back(handle), parent.refresh().state) == ("succeeded", "succeeded")
+
+
+def test_cancelling_runs_the_stored_compensations():
+    handle = break_job()
+    handle.cancel()
+    assert (run_all(), handle.refresh().state, done) == ([], "cancelled", ["charge", "refund"])
+
+
+def test_pending_cancellation_wins():
+    def cancelled(ctx):
+        client.cancel(ctx.id, reason="changed my mind")
+        changed(ctx)
+
+    handle = break_job(new=cancelled, max_attempts=1)
+    assert (handle.state, done) == ("cancelled", ["charge", "refund"])
+    assert handle.job.errors[-1]["reason"] == "changed my mind"
+
+
+def test_command_resumes_only_the_jobs_that_a_mismatch_froze():
+    by_operator = start(buy, kind="programs.other")
+    by_operator.freeze()
+    frozen_again, other_kind, handle = break_job(), break_job(kind="programs.second"), break_job()
+    frozen_again.unfreeze()
+    frozen_again.freeze()
+    for options, resumed in (["--kind", "programs.main"], handle), ([], other_kind):
+        output = belay_jobs("unfreeze", "--mismatched", *options)
+        assert output == f"Job {resumed.id}: unfreeze done\n1 done, 0 skipped\n"
+    assert [one.refresh().state for one in (by_operator, frozen_again)] == ["paused", "paused"]
+
+
+def test_mismatch_in_a_step_with_retries_and_a_fallback():
+    def define(inner):
+        @step(name="checkout", max_attempts=3, backoff=[1])
+        def checkout():
+            inner(current_context())
+
+        def function(ctx):
+            try:
+                checkout()
+            except Exception:
+                do("fallback")
+
+        return function
+
+    handle = break_job(define(buy), define(changed))
+    assert (handle.state, done) == ("paused", ["charge"])
+    assert (roll_back(handle, define(buy)), done) == ("succeeded", ["charge", "ship"])
+
+
+def test_mismatch_in_a_branch_of_a_race():
+    def define(inner):
+        return lambda ctx: ctx.first(order=lambda: inner(ctx), timeout=lambda: ctx.wait_signal("never"))
+
+    handle = break_job(define(buy), define(changed))
+    assert (handle.state, done) == ("paused", ["charge"])
+    assert (roll_back(handle, define(buy)), done) == ("succeeded", ["charge", "ship"])
+
+
+async def in_group(*coroutines):
+    async with asyncio.TaskGroup() as group:
+        for coroutine in coroutines:
+            group.create_task(coroutine)
+
+
+async def ignoring_errors(*coroutines):
+    await asyncio.gather(*coroutines, return_exceptions=True)
+
+
+@pytest.mark.parametrize("together", [in_group, ignoring_errors])
+def test_mismatch_in_a_concurrent_task(together):
+    def define(first):
+        async def function(ctx):
+            async def book(what, argument):
+                await ado(argument)
+                await ctx.wait_signal("go")
+                await ado(f"confirm {what}")
+
+            await ctx.on_abort(refund)
+            with contextlib.suppress(Exception):
+                await together(book("flight", first), book("hotel", "hotel"))
+            await ado("end")
+
+        return function
+
+    handle = break_job(define("flight"), define("train"))
+    assert handle.state == "paused"
+    assert roll_back(handle, define("flight")) == "succeeded"
+    assert sorted(done) == ["confirm flight", "confirm hotel", "end", "flight", "hotel"]
+
+
+def test_recorded_value_that_no_longer_decodes():
+    def define(annotation):
+        def quote():
+            return "a secret"
+
+        quote.__annotations__["return"] = annotation
+        quote = step(name="quote")(quote)
+        return lambda ctx: [quote(), buy(ctx)]
+
+    handle = break_job(define(str), define(int))
+    assert (handle.state, done) == ("paused", ["charge"])
+    assert handle.job.errors[-1]["difference"] == (
+        "It called step 'quote#1', but its recorded value does not match its return annotation."
+    )
+    assert roll_back(handle, define(str)) == "succeeded"
+
+
+def test_arguments_that_no_longer_decode_freeze_only_a_job_that_has_started():
+    started = start(buy)
+    new = deploy(buy).enqueue()
+    deploy(lambda ctx, currency: buy(ctx))
+    started.signal("go")
+    assert [type(error) for error in run_all()] == [InvalidInput]
+    assert (started.refresh().state, new.refresh().state, done) == ("paused", "failed", ["charge"])
+    assert roll_back(started) == "succeeded"
+
+
+def test_cleanup_job_is_frozen():
+    def define(inner):
+        def function(ctx):
+            try:
+                inner()
+                ctx.wait_signal("go")
+            except Cancel:
+                do("release")
+                raise
+
+        return function
+
+    handle = start(define(lambda: do("book")))
+    deploy(define(screen))
+    handle.cancel()
+    run_all()
+    [cleanup] = cleanup_jobs()
+    assert (cleanup.state, done) == ("paused", ["book"])
+    assert (roll_back(cleanup, define(lambda: do("book"))), done) == ("succeeded", ["book", "release"])
+
+
+def test_compensation_that_was_removed_waits_for_the_rollback(monkeypatch):
+    handle = start(buy)
+    handle.cancel()
+    with monkeypatch.context() as patch:
+        patch.setattr("django_belay.engine.durable.cleanup.known_steps.find_step", lambda *_: None)
+        run_all()
+    [cleanup] = cleanup_jobs()
+    assert (cleanup.state, done) == ("paused", ["charge"])
+    assert (roll_back(cleanup), done) == ("succeeded", ["charge", "refund"])
+
+
+def wrap_errors(ctx, call_next):
+    try:
+        return call_next(ctx)
+    except Exception as error:
+        raise RuntimeError("The job failed.") from error
+
+
+def test_middleware_that_wraps_errors():
+    with override_belay(STRICT_REPLAY="freeze", MIDDLEWARE=[f"{__name__}.wrap_errors"]):
+        assert (break_job().state, done) == ("paused", ["charge"])
