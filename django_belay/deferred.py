@@ -5,7 +5,7 @@ Django calls a transaction's ``on_commit()`` callbacks in order, and skips the r
 1. Probes, which note the commit.
 2. ``JoiningDeferred`` writes.
 3. Other operations, among the project's callbacks in the order of the calls.
-   An operation that follows one of the project's callbacks has a fallback.
+   If Django skips one of them, its fallback runs instead.
 
 For example, after ``on_commit(send_mail); first.retry(); second.cancel()``, an error in ``send_mail()`` logs that the
 retry was skipped, cancels the second job, and then propagates.
@@ -20,10 +20,10 @@ from django.db import connections, transaction
 
 from django_belay._compat.django import (
     get_commit_callbacks_token,
-    guard_last_callback,
     is_test_block,
     list_commit_callbacks,
     prioritize_last_callback,
+    watch_commits,
 )
 from django_belay.exceptions import ConfigurationError, StillDeferred
 from django_belay.utils.log import get_logger
@@ -80,9 +80,12 @@ class Deferred(Generic[T]):
 
     def _protect(self, connection: Any) -> None:
         """Prepare for an error in one of the project's callbacks."""
-        set_fallback(connection, self._skip if self._starts_work else self.run)
+        watch_commits(connection, _run_fallbacks)
 
-    def _skip(self) -> None:
+    def _fall_back(self) -> None:
+        if not self._starts_work:
+            self.run()
+            return
         self._is_skipped = True
         logger.error(
             "Skipped %s because an earlier on_commit() callback raised an exception. The transaction has "
@@ -164,19 +167,30 @@ class JoiningDeferred(DeferredOperation[T]):
             prioritize_last_callback(connection, has_priority)
 
 
-def set_fallback(connection: Any, fallback: Callable[[], object]) -> None:
-    """Call ``fallback`` in place of the newest ``on_commit()`` callback if an earlier one raises."""
+class EngineCallback:
+    """An ``on_commit()`` callback that has a fallback in case an earlier one raises."""
 
-    def fall_back() -> None:
-        try:
-            fallback()
-        except Exception:  # It must not replace the project's exception.
-            logger.exception("Error in an operation after the transaction committed.")
+    def __init__(
+        self, connection: Any, callback: Callable[[], object], fallback: Callable[[], object]
+    ) -> None:
+        self._callback, self._fall_back = callback, fallback
+        connection.on_commit(self)
+        watch_commits(connection, _run_fallbacks)
 
-    enable = guard_last_callback(connection, fall_back, _is_safe) if _can_reorder(connection) else None
-    if enable is not None:
-        connection.on_commit(Probe(enable))
-        prioritize_last_callback(connection, is_probe)
+    def __call__(self) -> None:
+        self._callback()
+
+
+def _run_fallbacks(failed: object, skipped: list[Callable[[], object]]) -> None:
+    if is_probe(failed):  # A probe raises if the transaction has not committed after all.
+        return
+    for callback in skipped:
+        owner = getattr(callback, "__self__", callback)
+        if isinstance(owner, Deferred | EngineCallback):
+            try:
+                owner._fall_back()
+            except Exception:  # It must not replace the project's exception.
+                logger.exception("Error in an operation after the transaction committed.")
 
 
 def _can_reorder(connection: Any) -> bool:
@@ -217,12 +231,6 @@ class CommitProbe(Probe):
 
 def is_probe(callback: object) -> bool:
     return isinstance(callback, Probe)
-
-
-def _is_safe(callback: object) -> bool:
-    """Return whether a callback is a probe or an unwrapped operation, which follows none of the project's."""
-    owner = getattr(callback, "__self__", None)
-    return is_probe(callback) or (isinstance(owner, Deferred) and callback == owner.run)
 
 
 def always_runs(callback: object) -> bool:

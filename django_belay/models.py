@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, ClassVar, Final, NoReturn
 
 from django.apps import apps
-from django.db import IntegrityError, models, transaction
+from django.db import IntegrityError, models
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
 from django.utils.translation import gettext_lazy as _
@@ -27,7 +27,7 @@ from django_belay.contract.money import to_dollars
 from django_belay.contract.names import is_reserved, parse_job_scope, sleep_step
 from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.contract.state import INCOMPLETE, TERMINAL
-from django_belay.deferred import Deferred, set_fallback
+from django_belay.deferred import Deferred, EngineCallback
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
@@ -608,8 +608,7 @@ def _check_fixture_row(sender: Any, instance: Any, using: str, **_: Any) -> None
         # loaddata ends by resetting the sequence to the highest ID in the table, so that IDs would be reused.
         [(highest,)] = session.run("reserve_job_id", {"id": job_id})
         reserve = partial(session.run, "reserve_job_id", {"id": highest})
-        transaction.on_commit(reserve, using)
-        set_fallback(session.connection, reserve)
+        EngineCallback(session.connection, reserve, reserve)
 
 
 def _is_stored(row: Any, using: str) -> bool:

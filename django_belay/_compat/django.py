@@ -118,10 +118,8 @@ def last_savepoint_number(connection: Any) -> int:
 
 def list_commit_callbacks(connection: Any, *, outside: str | None = "", start: int = 0) -> list[Callback]:
     """Return the pending ``on_commit()`` callbacks, except those added inside the savepoint ``outside``."""
-    callbacks = (
-        callback for savepoints, callback, _ in connection.run_on_commit[start:] if outside not in savepoints
-    )
-    return [callback.callback if isinstance(callback, _Guarded) else callback for callback in callbacks]
+    entries = connection.run_on_commit[start:]
+    return [callback for savepoints, callback, _ in entries if outside not in savepoints]
 
 
 def get_commit_callbacks_token(connection: Any) -> object:
@@ -142,71 +140,70 @@ def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback],
     entries.insert(bisect_left(entries, True, key=lambda entry: not has_priority(entry[1])), last)
 
 
-class _Guarded:
-    """An ``on_commit()`` callback that calls the fallbacks of the later ones if it raises."""
+def watch_commits(connection: Any, on_error: Callable[[Callback, list[Callback]], None]) -> None:
+    """From now on, call ``on_error`` with an ``on_commit()`` callback that raises and those that Django then skips.
 
-    def __init__(self, callback: Callback, fallbacks: dict[object, Callback]) -> None:
-        self.callback = callback
-        #: The fallbacks of the transaction's callbacks that have been committed and not yet called.
-        self.fallbacks = fallbacks
+    This wraps the method that calls the callbacks, and leaves them alone until then. Projects look for their own
+    among the pending ones, in order to add each only once.
+    """
 
-    def __call__(self) -> None:
-        self.fallbacks.pop(self, None)
+    def run_callbacks() -> None:
+        remaining = connection.run_on_commit  # Django removes each entry before it calls it.
+        entries = remaining.copy()
+        _wrap_observed(remaining)
         try:
-            self.callback()
+            type(connection).run_and_clear_commit_hooks(connection)
         except BaseException:
-            for fallback in self.fallbacks.values():
-                fallback()
-            self.fallbacks.clear()
+            called = len(entries) - len(remaining)
+            if called:
+                on_error(entries[called - 1][1], [callback for _, callback, _ in entries[called:]])
             raise
 
+    if connection.in_atomic_block:
+        vars(connection).setdefault("run_and_clear_commit_hooks", run_callbacks)
 
-def observe_robust_callbacks(connection: Any, start: int, on_error: Callable[[Exception], None]) -> None:
-    """Pass on the exceptions of the ``robust=True`` callbacks from an index on, which Django only logs."""
 
-    def observe(callback: Callback) -> Callback:
+class _RobustObserver:
+    """A callback that does nothing but name the entries to observe, so that a rollback discards it with them."""
+
+    def __init__(self, entries: list[Any], on_error: Callable[[Exception], None]) -> None:
+        self.entries, self.on_error = entries, on_error
+
+    def __call__(self) -> None: ...
+
+    def wrap(self, callback: Callback) -> Callback:
         def call() -> None:
             try:
                 callback()
             except Exception as error:
-                on_error(error)
+                self.on_error(error)
                 raise
 
         call.__qualname__ = getattr(callback, "__qualname__", type(callback).__name__)  # Django logs it.
         return call
 
-    connection.run_on_commit[start:] = [
-        (savepoints, observe(callback) if is_robust else callback, is_robust)
-        for savepoints, callback, is_robust in connection.run_on_commit[start:]
-    ]
 
+def observe_robust_callbacks(connection: Any, start: int, on_error: Callable[[Exception], None]) -> None:
+    """Pass on the exceptions of the ``robust=True`` callbacks from an index on, which Django only logs.
 
-def guard_last_callback(
-    connection: Any, fallback: Callback, is_safe: Callable[[Callback], bool]
-) -> Callback | None:
-    """Call ``fallback`` in place of the last ``on_commit()`` callback if an earlier one raises.
-
-    The backward search stops at a callback for which ``is_safe`` is true. Return the function that enables
-    the fallback, or ``None`` if none is needed. Call it at the commit, unless a rollback has discarded the callback.
+    This needs ``watch_commits()``.
     """
-    entries = connection.run_on_commit
-    if len(entries) <= 1 or is_safe(entries[-2][1]):
-        return None
-    fallbacks: dict[object, Callback] = {}
-    unguarded = []
-    for index in reversed(range(len(entries))):
-        savepoints, callback, is_robust = entries[index]
-        if isinstance(callback, _Guarded):  # So are those before it.
-            fallbacks = callback.fallbacks
-            break
-        if index < len(entries) - 1 and is_safe(callback):
-            break
-        if not is_robust:
-            unguarded.append((index, savepoints, callback))
-    for index, savepoints, callback in unguarded:
-        entries[index] = savepoints, _Guarded(callback, fallbacks), False
-    last = entries[-1][1]
-    return lambda: fallbacks.update({last: fallback})
+    entries = [entry for entry in connection.run_on_commit[start:] if entry[2]]
+    if entries:
+        connection.on_commit(_RobustObserver(entries, on_error))
+
+
+def _wrap_observed(entries: list[Any]) -> None:
+    observers = [callback for _, callback, _ in entries if type(callback) is _RobustObserver]
+    if not observers:
+        return
+    # An entry is identified by its own set of savepoints, because a rollback to a savepoint copies the tuples.
+    indexes = {id(savepoints): index for index, (savepoints, _, _) in enumerate(entries)}
+    for observer in observers:
+        for savepoints, _, _ in observer.entries:
+            index = indexes.get(id(savepoints))
+            if index is not None:
+                entries[index] = savepoints, observer.wrap(entries[index][1]), True
 
 
 def has_execute_wrappers(connection: Any) -> bool:

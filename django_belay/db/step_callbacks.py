@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from django.db import connections
@@ -14,7 +13,7 @@ from django_belay._compat.django import (
     list_commit_callbacks,
     observe_robust_callbacks,
 )
-from django_belay.deferred import always_runs, has_priority, set_fallback
+from django_belay.deferred import EngineCallback, always_runs, has_priority
 from django_belay.storage.base.job_transaction import ReportCallbackError, WatchedCallbacks
 
 
@@ -25,18 +24,6 @@ def watch_callbacks() -> list[WatchedCallbacks]:
         for connection in connections.all(initialized_only=True)
         if connection.in_atomic_block and not is_test_block(connection, -1)
     ]
-
-
-class EngineCallback:
-    """A callback of the engine, which has a fallback in case an earlier one raises."""
-
-    def __init__(self, connection: Any, callback: Callable[[], None], fallback: Callable[[], None]) -> None:
-        self._callback = callback
-        connection.on_commit(self)
-        set_fallback(connection, fallback)
-
-    def __call__(self) -> None:
-        self._callback()
 
 
 class StepCallbacks:

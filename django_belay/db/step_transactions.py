@@ -10,9 +10,9 @@ from django.db import connections
 from django_belay import conf
 from django_belay._compat.django import count_commit_callbacks, is_test_block, list_commit_callbacks
 from django_belay.db import storage_for_client
-from django_belay.db.step_callbacks import EngineCallback, StepCallbacks
+from django_belay.db.step_callbacks import StepCallbacks
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import CommitProbe, is_probe
+from django_belay.deferred import CommitProbe, EngineCallback, is_probe
 from django_belay.storage.base import Storage
 from django_belay.storage.base.job_transaction import WatchedCallbacks, WatchedTransaction
 from django_belay.storage.postgres.statements import statement

@@ -33,7 +33,8 @@ DOCUMENTED = {
 #: Internal although they have no underscore.
 UNDOCUMENTED = {
     "atomic_blocks", "closed_in_transaction", "execute_wrappers", "needs_rollback", "queries_log", "receivers",
-    "routers", "run_on_commit", "savepoint_ids", "savepoint_state", "loggerDict", "pythonapi",
+    "routers", "run_and_clear_commit_hooks", "run_on_commit", "savepoint_ids", "savepoint_state", "loggerDict",
+    "pythonapi",
 }  # fmt: skip
 EXEMPT = {
     "_base_executable": "has no public equivalent, and the platform layer is below _compat",

@@ -10,7 +10,7 @@ import pytest
 from django.db import transaction
 
 from django_belay import approvals, client, job, signals
-from django_belay.deferred import JoiningDeferred
+from django_belay.deferred import JoiningDeferred, Probe
 from django_belay.exceptions import StillDeferred
 from django_belay.testing import drain
 from django_belay.workflows import Workflow
@@ -156,14 +156,22 @@ def test_rollback_frees_the_callbacks_at_once() -> None:
     assert reference() is None
 
 
-@pytest.mark.postgres
-def test_only_actions_after_a_callback_need_a_fallback() -> None:
+def test_pending_callbacks_stay_as_the_project_added_them() -> None:
     handles = [jobs.echo.enqueue(str(number)) for number in range(4)]
     with pytest.raises(ConnectionError), transaction.atomic():  # noqa: PT012
         for handle in handles[:2]:
             handle.cancel()
-        assert len(transaction.get_connection().run_on_commit) == 2
         transaction.on_commit(send_mail)
         for handle in handles[2:]:
             handle.cancel()
+        assert (set(), send_mail, False) in transaction.get_connection().run_on_commit
     assert {handle.refresh().state for handle in handles} == {"cancelled"}
+
+
+@pytest.mark.postgres
+def test_nothing_is_applied_if_a_probe_rejects_the_commit() -> None:
+    handle = jobs.echo.enqueue(1)
+    with pytest.raises(ConnectionError), transaction.atomic():  # noqa: PT012
+        transaction.on_commit(Probe(send_mail))
+        handle.cancel()
+    assert handle.refresh().state == "ready"

@@ -8,7 +8,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 from django.urls import reverse
 
 from django_belay import client, step
@@ -110,3 +110,35 @@ def test_finished_and_rolled_back_callbacks_are_not_reported():
                 raise KeyError
 
     assert (finish(start(main)), reported()) == ("succeeded", "")
+
+
+@pytest.mark.parametrize("robust", [False, True])
+def test_callback_that_is_added_once_per_transaction_runs_once(robust):
+    def rebuild_index():
+        done.append("rebuilt")
+
+    @step
+    def add(name):
+        Group.objects.create(name=name)
+        if rebuild_index not in [entry[1] for entry in connection.run_on_commit]:
+            transaction.on_commit(rebuild_index, robust=robust)
+
+    def main():
+        with transaction.atomic():
+            for name in "abc":
+                add(name)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["rebuilt"], "")
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_robust_callback_is_reported_only_for_the_call_that_a_step_added(is_first):
+    def main(ctx):
+        with transaction.atomic():
+            if not is_first:
+                transaction.on_commit(fail_once, robust=True)
+            ctx.step("work", transaction.on_commit, fail_once, robust=True)
+            with transaction.atomic():
+                transaction.set_rollback(True)
+
+    assert (finish(start(main)), bool(reported())) == ("succeeded", is_first)
