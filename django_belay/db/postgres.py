@@ -64,10 +64,12 @@ T = TypeVar("T")
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
-#: The fraction of a server's connections that a supervisor or a worker process may hold for the storage.
-POOL_SHARE = 1 / 8
-#: The fraction that all processes of a worker may hold for it together.
-POOLS_SHARE = 1 / 2
+#: The fractions of a server's connections that a worker process and a supervisor may hold for the storage.
+POOL_SHARE, SUPERVISOR_SHARE = 1 / 8, 1 / 16
+#: Together, the processes of a worker may hold this fraction of the connections beyond ``SMALL_SERVER``.
+POOLS_SHARE = 0.6
+#: The connections that a small server needs for the site, for jobs and for a second worker during a release.
+SMALL_SERVER = 16
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
@@ -465,19 +467,29 @@ def storage_for_worker(
 
 def storage_for_supervisor() -> closing[Storage]:
     """Open a pooled storage that keeps one connection open, to renew leases on a full server."""
-    return closing(storage_for_worker(pool_size=6, min_size=1, application_name="belay-supervisor"))
+    global _storage_session
+    _storage_session = _open_pool(6, 1, "belay-supervisor", lambda allowed: int(allowed * SUPERVISOR_SHARE))
+    return closing(_postgres_store(_storage_session, coalesce=True))
 
 
 def worker_session(
     *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
 ) -> PoolSession:
     """Return a pool that connects as the storage's Django database does, for one of ``processes`` processes."""
+
+    def share(allowed: int) -> int:
+        return int(min(allowed * POOL_SHARE, (allowed - SMALL_SERVER) * POOLS_SHARE / processes))
+
+    return _open_pool(pool_size, min_size, application_name, share)
+
+
+def _open_pool(size: int, min_size: int, application_name: str, share: Callable[[int], int]) -> PoolSession:
     options = conf.get().postgres
     return PoolSession(
         connection_source(options.database),
         PoolOptions(
-            size=options.pool_size or pool_size,
-            share=None if options.pool_size else min(POOL_SHARE, POOLS_SHARE / processes),
+            size=options.pool_size or size,
+            share=None if options.pool_size else share,
             min_size=min_size,
             prepare=options.prepare,
             statement_timeout_s=options.statement_timeout,

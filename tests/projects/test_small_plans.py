@@ -1,6 +1,8 @@
 """Workers leave room for the site on a server that allows few connections."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from datetime import timedelta
 
 import psycopg
 import pytest
@@ -8,6 +10,14 @@ import pytest
 from django_belay.db import postgres
 from django_belay.db.job_connections import pool as job_pool
 from django_belay.db.job_connections.budget import Budget
+from django_belay.db.job_connections.postgres import is_server_full
+from django_belay.engine.clock import SystemClock
+from django_belay.engine.services import Services
+from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
+from django_belay.engine.supervisor.sweeper import Sweeper
+from django_belay.registry import Registry
+from django_belay.storage.postgres import pool as own_pool
+from django_belay.storage.postgres import schema
 from tests.integration.workers import eventually
 
 OPEN = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -32,7 +42,9 @@ def small_plan(project, postgres_server):
     [
         ("ROLE", 20, 1, None, 2),
         ("DATABASE", 20, 1, None, 2),
-        ("DATABASE", 5, 1, None, 2),
+        ("ROLE", 20, 2, None, 1),
+        ("DATABASE", 5, 1, None, 1),
+        ("DATABASE", 97, 2, None, 12),
         ("DATABASE", 97, 4, None, 12),
         ("DATABASE", 97, 16, None, 3),
         ("DATABASE", 20, 1, 7, 7),
@@ -46,6 +58,58 @@ def test_own_pool_fits_the_server(
     with closing(postgres.worker_session(pool_size=12, processes=processes)) as session:
         session.run("read_clock")
         assert session._pool.max_size == expected
+
+
+@pytest.mark.parametrize(("allowed", "expected"), [(20, 1), (97, 6)])
+def test_supervisors_pool_fits_the_server(small_plan, monkeypatch, allowed, expected):
+    monkeypatch.setattr(postgres, "connection_source", lambda alias: small_plan("ROLE", allowed))
+    with postgres.storage_for_supervisor() as storage:
+        storage.read_clock()
+        assert storage.session._pool.max_size == expected
+
+
+def test_short_statements_share_one_connection(small_plan, project, monkeypatch):
+    monkeypatch.setattr(own_pool, "STALL_S", 60)
+    monkeypatch.setattr(postgres, "connection_source", lambda alias: small_plan("ROLE", 20))
+    with closing(postgres.worker_session(pool_size=12, processes=2)) as session:
+        session.run("read_clock")
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(session.run, ["read_clock"] * 200))
+        assert session._pool.get_stats()["connections_num"] == 1
+
+
+def test_leases_are_renewed_during_a_slow_sweep(small_plan, project, monkeypatch):
+    params, clock = small_plan("ROLE", 20), SystemClock()
+    monkeypatch.setattr(postgres, "connection_source", lambda alias: params)
+
+    def count(condition="true"):
+        query = f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{params['user']}' AND {condition}"
+        return project.sql(query)[0][0]
+
+    with project.connect() as admin:
+        schema.migrate(admin)
+        admin.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {params['user']}")
+        [(job_id,)] = admin.execute(
+            "INSERT INTO belay_jobs (kind, queue, state, attempt, leased_by, lease_until, inserted_at) "
+            "VALUES ('long', 'default', 'running', 1, 'me', now() + '1 min', now()) RETURNING id"
+        )
+        held = HeldLeases()
+        held.add(0, "me", [(job_id, 1, None)])
+        monkeypatch.setattr(Renewer, "_is_late", lambda self: True)  # Otherwise it skips a new lease.
+        try:
+            with postgres.storage_for_supervisor() as storage, ThreadPoolExecutor(1) as thread:
+                sweeper = Sweeper(Services(storage=storage, clock=clock, registry=Registry()))
+                with admin.transaction():
+                    admin.execute("LOCK belay_signals")
+                    sweep = thread.submit(sweeper.run_once)
+                    eventually(lambda: count("wait_event_type = 'Lock'") == count() == 1)
+                    Renewer(storage, clock, held, ttl=timedelta(hours=1), on_lost=pytest.fail).run_once()
+                    assert project.sql("SELECT lease_until > now() + '30 min' FROM belay_jobs") == [(True,)]
+                    assert not sweep.done()
+                sweep.result()
+                eventually(lambda: count() == 1)
+        finally:
+            admin.execute(f"DROP OWNED BY {params['user']}")
 
 
 @pytest.mark.parametrize(
@@ -86,6 +150,23 @@ def test_jobs_make_way_for_clients_that_connect_later(
             with pytest.raises(job_pool.ServerFull):
                 pool.get(params)
             monkeypatch.undo()
+
+
+@pytest.mark.parametrize(("free", "expected"), [(4, 2), (3, 1), (1, 1)])
+def test_only_the_first_job_of_a_process_takes_one_of_the_last_connections(small_plan, free, expected):
+    params = small_plan("ROLE", 20)
+    budget = Budget("default", shares=1, configured=None, pool_size=None, logs=False)
+    pool = job_pool.Pool(budget, expects_writes=True)
+    with ExitStack() as stack:
+        for _ in range(20 - free):
+            stack.enter_context(psycopg.connect(**params))
+        for _ in range(expected):
+            budget.acquire(None, wait=False)
+            stack.enter_context(pool.get(params).connection)
+        budget.acquire(None, wait=False)
+        with pytest.raises(psycopg.OperationalError) as raised:
+            pool.get(params)
+        assert is_server_full(raised.value)
 
 
 def test_default_worker_runs_ten_jobs_at_once_and_leaves_a_fifth(project):

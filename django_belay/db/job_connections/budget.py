@@ -19,8 +19,10 @@ logger = get_logger("django_belay.connections")
 WORKER_SHARE = 0.5
 #: Jobs do without the connections that would exceed this fraction, counting all clients.
 HIGH_WATER = 0.8
-#: A process may always hold this many, so that it makes progress on a busy server.
+#: A process may hold this many above ``HIGH_WATER``, so that it makes progress on a busy server.
 MINIMUM = 2
+#: Only its first connection may be one of the server's last.
+LAST_CONNECTIONS = 2
 #: The capacity of a server with default settings, assumed until the real one is known.
 DEFAULT_CAPACITY = 97
 
@@ -78,9 +80,10 @@ class Budget:
             reason,
         )
 
-    def is_exempt(self) -> bool:
-        """Return whether the connections that jobs have acquired may exceed ``HIGH_WATER``."""
-        return self.in_use <= MINIMUM or bool(self._configured)
+    def is_exempt(self, opened: int, free: float) -> bool:
+        """Return whether jobs may exceed ``HIGH_WATER`` with ``opened`` connections, which leave ``free``."""
+        allowed = MINIMUM if free >= LAST_CONNECTIONS else 1
+        return min(self.in_use, opened) <= allowed or bool(self._configured)
 
     def is_full(self) -> bool:
         """Return whether a job is waiting for a connection, or the next one would have to."""
@@ -148,7 +151,8 @@ class Budget:
 
     def _is_below_minimum(self) -> bool:
         """Return whether a job may connect regardless of the reservations of isolated jobs."""
-        return self.in_use < min(MINIMUM, self._limit, self._pool_size)
+        was_refused = time.monotonic() - self._full_at < 1  # Jobs then wait in line instead of all retrying.
+        return self.in_use < min(1 if was_refused else MINIMUM, self._limit, self._pool_size)
 
     def _has_room(self, count: int) -> bool:
         held = self.in_use + self._reserved

@@ -96,6 +96,7 @@ class Pool:
         # At the last count: the server's free connections below HIGH_WATER, and those plus this pool's own.
         self._room = self._ceiling = math.inf
         self._counted_at = -math.inf
+        self._left_by_others = math.inf  # All its free connections then, plus this pool's own.
         processes.register_at_fork(after_in_parent=self._note_fork)
 
     def get(self, params: dict[str, Any]) -> Session:
@@ -177,22 +178,28 @@ class Pool:
         limits = read_limits(connection)
         self._room = find_room(limits)
         self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
+        free = min((capacity - used for capacity, used in limits), default=math.inf)
+        self._left_by_others = self._count_own() + free
         return limits
 
     def _count_own(self) -> int:
         with self._lock:
             return sum(not connection.closed for connection in self._opened)
 
+    def _is_exempt(self, *, opening: int = 0) -> bool:
+        opened = self._count_own() + opening
+        return self.budget.is_exempt(opened, self._left_by_others - opened)
+
     def _make_way(self, connection: psycopg.Connection[Any]) -> None:
         """Close an idle connection and raise ``ServerFull`` if other clients now need its place."""
         is_due = self.is_direct and time.monotonic() - self._counted_at > COUNT_INTERVAL_S
-        if not is_due or (self.budget.is_exempt() and self._room > 0):
+        if not is_due or (self._is_exempt() and self._room > 0):
             return
         self._counted_at = time.monotonic()  # Other jobs need not count as well.
         connection.autocommit = True  # Django sets it for every job.
         with suppress(psycopg.Error):  # The caller replaces a connection that was lost.
             self._count(connection)
-        if self._room < 0 and not self.budget.is_exempt():
+        if self._room < 0 and not self._is_exempt():
             connection.close()
             self._counted_at -= COUNT_INTERVAL_S  # The next job may have to make way too.
             raise ServerFull
@@ -201,12 +208,12 @@ class Pool:
         with self._connecting:
             # Counting takes a connection, so do not open one just for that while jobs that reuse theirs count.
             is_outdated = time.monotonic() - self._counted_at > 2 * COUNT_INTERVAL_S
-            if is_outdated or self.budget.is_exempt() or self._count_own() < self._ceiling:
+            if is_outdated or self._is_exempt(opening=1) or self._count_own() < self._ceiling:
                 connection = psycopg.connect(**params)
                 with self._lock:
                     self._opened.add(connection)
                 self.inspect(connection)
-                if self._room >= 0 or self.budget.is_exempt():
+                if self._room >= 0 or self._is_exempt():
                     return connection
                 connection.close()
             raise ServerFull

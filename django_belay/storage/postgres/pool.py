@@ -41,8 +41,9 @@ logger = get_logger("django_belay.worker")
 IDLE_S = 60.0
 #: Behind a pooler, an unused connection may occupy a server connection. One is closed per this interval.
 POOLER_IDLE_S = 0.25
-#: A pool is not reduced below this size, so that one slow statement does not hold up all others.
-MIN_SHARE = 2
+#: A pool that is reduced to one connection opens a spare if a statement has waited this long. A slow sweep
+#: therefore cannot hold up the renewal of leases. The spare is closed as soon as both connections are free.
+STALL_S = 0.5
 
 # The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
 # transactions.
@@ -57,12 +58,12 @@ class PoolOptions:
     """Options for the worker's connection pool. Durations are in seconds.
 
     ``prepare=True`` uses prepared statements unless a pooler is detected. Use ``"always"`` with a pooler that
-    supports them, or ``False`` to disable them. ``share`` reduces ``size`` to that fraction of the connections
-    that the server, the database and the role allow.
+    supports them, or ``False`` to disable them. ``share`` returns the pool's part of the connections that the
+    server, the database and the role allow, which may reduce ``size``.
     """
 
     size: int = 4
-    share: float | None = None
+    share: Callable[[int], int] | None = None
     min_size: int = 0
     prepare: bool | Literal["always"] = True
     statement_timeout_s: float = 30.0
@@ -79,6 +80,7 @@ class PoolSession:
         self._last_failure: Exception | None = None
         self._lost_at = -math.inf
         self._logged_pooler = False
+        self._allows_spare: bool | None = None  # Unknown until the first connection is open.
         self._pool = MinSizePool(
             connection_class=self._connection_class(source),
             min_size=self._options.min_size,
@@ -146,6 +148,8 @@ class PoolSession:
             if connection.closed:
                 self._lost_at = time.monotonic()
             self._pool.putconn(connection)
+            if self._allows_spare:
+                self._pool.close_idle(keep=1)
 
     def _acquire(self) -> BoundedConnection:
         """Take a connection from the pool, replacing dead connections without a round trip.
@@ -158,7 +162,7 @@ class PoolSession:
         deadline = started_at + self._options.connect_timeout_s
         backoff = ExponentialBackoff(0.05, 2.0)
         while True:
-            connection = self._pool.getconn(deadline - time.monotonic())
+            connection = self._wait_for_connection(deadline)
             try:
                 self._check_connection(connection)
                 return connection
@@ -173,6 +177,17 @@ class PoolSession:
             except BaseException:
                 self._pool.putconn(connection)
                 raise
+
+    def _wait_for_connection(self, deadline: float) -> BoundedConnection:
+        # The first connection tells whether the pool allows a spare, so callers may already be waiting by then.
+        if self._allows_spare is not False:
+            with suppress(PoolTimeout):
+                return self._pool.getconn(min(STALL_S, deadline - time.monotonic()))
+        if self._allows_spare:
+            self._pool.resize(
+                self._options.min_size, 2
+            )  # _fit_to_server() undoes this once the spare is open.
+        return self._pool.getconn(deadline - time.monotonic())
 
     def _connection_class(self, source: ConnectionSource) -> type[BoundedConnection]:
         """Return a class that connects to ``source`` and records failures, which the pool only logs."""
@@ -224,6 +239,7 @@ class PoolSession:
             self._pool.max_idle = IDLE_S / (self._pool.max_size + 1)
             connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
+            self._allows_spare = False
             self._pool.max_lifetime = math.inf  # A replacement would queue behind the connections of jobs.
             [(connection.has_required_settings,)] = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall()
         if prepare and is_direct:
@@ -244,9 +260,10 @@ class PoolSession:
 
     def _fit_to_server(self, connection: BoundedConnection) -> None:
         size, share = self._options.size, self._options.share
-        if share and size > MIN_SHARE and (limits := read_limits(connection)):
-            allowed = int(share * min(limit.capacity for limit in limits))
-            self._pool.resize(self._options.min_size, min(size, max(MIN_SHARE, allowed)))
+        if share and size > 1 and (limits := read_limits(connection)):
+            size = min(size, max(1, share(min(limit.capacity for limit in limits))))
+            self._pool.resize(self._options.min_size, size)
+        self._allows_spare = size == 1 < self._options.size
 
 
 def _check_socket(connection: BoundedConnection) -> None:
