@@ -22,6 +22,7 @@ class Message(NamedTuple):
     Attributes:
         step: The innermost step that was running, or an empty string.
         is_replayed: Whether an earlier run had got past the point at which this one logged it.
+        is_formatted: Whether the text came from the project's formatter, and so may include the time. Not stored.
     """
 
     level: str
@@ -29,6 +30,7 @@ class Message(NamedTuple):
     step: str
     text: str
     is_replayed: bool = False
+    is_formatted: bool = False
 
     @property
     def content(self) -> tuple[str, ...]:
@@ -65,7 +67,7 @@ class Tail(NamedTuple):
         return cls(tuple(lines), payload.get("truncated") is True)
 
     def encode(self) -> JSON:
-        lines = [[line.at.isoformat(), line.attempt, *line.message] for line in self.lines]
+        lines = [[line.at.isoformat(), line.attempt, *line.message[:5]] for line in self.lines]
         return {"lines": lines, "truncated": self.is_truncated}
 
     @property
@@ -85,12 +87,16 @@ class Tail(NamedTuple):
         from the top, so a line outside steps is new only once the run has logged it more often than earlier ones.
         """
         known = {line.message.content for line in self.lines}
+        sources = {content[:-1] for content in known}
         counts = Counter((line.attempt, line.message.content) for line in self.lines if not line.message.step)
         for line in later.lines:
             message = line.message
             counts[line.attempt, message.content] -= 1
             if message.is_replayed:
-                is_repeat = self.is_truncated or message.content in known
+                is_known = (
+                    message.content[:-1] in sources if message.is_formatted else message.content in known
+                )
+                is_repeat = self.is_truncated or is_known
             else:
                 is_repeat = counts[line.attempt, message.content] >= 0 and not later.is_truncated
             if not is_repeat:

@@ -216,7 +216,7 @@ def test_loggers_escape_their_arguments() -> None:
     assert find_locations(lambda _, node: _called(node) == "getLogger") == {
         "utils/log.py:get_logger", "engine/durable/context/sync_context.py:log", "engine/durable/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
-        "engine/execution/log_capture.py:handle",  # Adds a filter.
+        "engine/durable/context/log_capture.py:handle", "engine/durable/context/log_capture.py:_store",  # These only read.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/postgres.py:<module>", "contrib/sentry.py:report_worker_errors",
         # These only configure Celery's loggers.

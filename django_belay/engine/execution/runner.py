@@ -24,11 +24,11 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup import compensating, originals
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.concurrency.pools import track_pools
+from django_belay.engine.durable.context import log_capture
 from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.durable.waits.child_waits import park_again
-from django_belay.engine.execution import log_capture
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.isolation import IsolatedRun

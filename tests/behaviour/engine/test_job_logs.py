@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import io
 import json
 import logging
+import queue
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from logging.handlers import QueueHandler, QueueListener
 from unittest import mock
 
 import pytest
+import structlog
+from django.utils.log import RequireDebugTrue
+from structlog.stdlib import ProcessorFormatter
 
 from django_belay import Chunk, step
 from django_belay.engine import log_writer
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.durable.calls.failed_arguments import describe_arguments
-from django_belay.engine.execution.log_capture import HANDLER
+from django_belay.engine.durable.context.log_capture import HANDLER
 from django_belay.exceptions import Unavailable
 from django_belay.logs import JobIdFilter
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Tail
@@ -116,6 +124,172 @@ def test_redaction_by_a_filter_of_the_projects_handler_applies(run):
     logger.addHandler(handler := logging.StreamHandler())
     handler.addFilter(lambda record: setattr(record, "msg", "redacted"))
     assert run(lambda: logger.warning("Jane paid")) == ["redacted"]
+
+
+class Redacting(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("Jane", "someone")
+
+
+def redact_in_place(record):
+    record.msg, record.args = record.getMessage().replace("Jane", "someone"), ()
+    return True
+
+
+def add_handler(target, formatter=None, *filters, level=logging.NOTSET):
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(formatter)
+    handler.setLevel(level)
+    handler.filters = list(filters)
+    target.addHandler(handler)
+    return handler.stream
+
+
+@pytest.fixture
+def module_logger(monkeypatch):
+    """The logger behind ``ctx.log``, at the level that it has in production."""
+    target = logging.getLogger(__name__)
+    for name, value in {"propagate": False, "filters": [], "handlers": []}.items():
+        monkeypatch.setattr(target, name, value)
+    target.setLevel(logging.WARNING)
+    yield target
+    target.setLevel(logging.NOTSET)
+
+
+def test_formatter_that_only_adds_to_a_message_is_ignored(run):
+    add_handler(logger, Redacting("%(asctime)s %(levelname)s %(message)s"))
+    assert run(lambda: logger.warning("%s paid", "John")) == ["John paid"]
+
+
+def test_redaction_by_any_formatter_applies_to_the_message_and_the_traceback(run):
+    add_handler(logger)
+    add_handler(logger, Redacting("%(levelname)s %(message)s"))
+
+    def job():
+        logger.warning("%s paid", "Jane")
+        logger.error("failed", exc_info=ValueError("Jane"))
+        logger.error("Jane " * 2000, exc_info=ValueError("Jane"))
+
+    *texts, long = run(job)
+    assert texts == ["WARNING someone paid", "ERROR failed\nValueError: someone"]
+    assert long.startswith("ERROR someone")
+    assert long.endswith("ValueError: someone")
+    assert len(long) <= 6144
+
+
+def test_failing_formatter_reveals_no_arguments(run, monkeypatch):
+    monkeypatch.setattr(logging, "raiseExceptions", False)
+    add_handler(logger, Redacting("%(missing)s %(message)s"))
+    assert run(lambda: logger.warning("%s paid", "Jane")) == ["%s paid (could not be formatted: ValueError)"]
+
+
+def test_filter_of_a_handler_sees_each_record_once(run):
+    seen = []
+    add_handler(logger, None, lambda record: seen.append(record.msg) or True)
+    assert run(lambda: logger.warning("paid")) == seen == ["paid"]
+
+
+@pytest.mark.parametrize("level", [logging.INFO, logging.WARNING])
+def test_filter_may_return_a_redacted_copy(run, module_logger, level):
+    if level == logging.WARNING and sys.version_info < (3, 12):
+        pytest.skip("Handlers ignore the copy before Python 3.12.")
+
+    def redact(record):
+        redact_in_place(record := copy.copy(record))
+        return record
+
+    add_handler(module_logger, None, redact)
+    [text] = run(lambda ctx: ctx.log.log(level, "%s paid", "Jane"))
+    assert text.endswith(": someone paid")
+
+
+def test_handler_that_rejects_a_record_still_redacts_it(run):
+    logger.handlers = []  # Those of pytest would accept it.
+    add_handler(logger, None, RequireDebugTrue(), redact_in_place)
+    assert run(lambda: logger.warning("%s paid", "Jane")) == ["someone paid"]
+
+
+def test_formatter_behind_a_queue_applies(run):
+    logger.addHandler(handler := QueueHandler(queue.SimpleQueue()))
+    (target := logging.StreamHandler()).setFormatter(Redacting())
+    handler.listener = QueueListener(handler.queue, target)
+    assert run(lambda: logger.warning("%s paid", "Jane")) == ["someone paid"]
+
+
+@pytest.mark.parametrize(
+    "renderers",
+    [
+        [structlog.dev.ConsoleRenderer(colors=True, exception_formatter=structlog.dev.plain_traceback)],
+        [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()],
+    ],
+    ids=["console", "json"],
+)
+def test_structlog_is_stored_as_its_formatter_renders_it_and_only_once(run, renderers):
+    def redact(_logger, _name, event):
+        return {**event, "card": "hidden"}
+
+    stamp = structlog.processors.TimeStamper()
+    processors = [ProcessorFormatter.remove_processors_meta, stamp, redact, *renderers]
+    add_handler(logger, ProcessorFormatter(processors=processors))
+    log = structlog.wrap_logger(logger, [ProcessorFormatter.wrap_for_formatter])
+    card, password = "4242 4242", "open-sesame"
+
+    def job(ctx):
+        try:
+            int("x")
+        except ValueError:
+            log.exception("charge_failed", card=card, password=password)
+        ctx.sleep("rest", 60)
+
+    [text] = run(job)
+    assert all(part in text for part in ("charge_failed", "hidden", "Traceback", "ValueError")), text
+    assert not any(part in text for part in (card, password, "exc_info", "\x1b")), text
+
+
+def test_info_of_the_context_is_stored_but_reaches_no_handler(run, module_logger):
+    alerts, callers = [], []
+    output = add_handler(module_logger, Redacting(), level=logging.WARNING)
+    add_handler(module_logger, None, alerts.append, level=logging.ERROR)
+    module_logger.addFilter(lambda record: callers.append(record.funcName) or "noise" not in record.msg)
+
+    def job(ctx):
+        assert ctx.log.isEnabledFor(logging.INFO)
+        ctx.log.debug("too detailed")
+        module_logger.info("not through the context")
+        ctx.log.info("noise")
+        ctx.log.info("%s paid", "Jane")
+        ctx.log.warning("late")
+
+    # Sentry wraps this method.
+    with mock.patch.object(
+        logging.Logger, "callHandlers", autospec=True, side_effect=logging.Logger.callHandlers
+    ) as calls:
+        texts = run(job)
+    assert [text.partition(": ")[2] for text in texts] == ["someone paid", "late"]
+    assert output.getvalue() == texts[1] + "\n"
+    assert [call.args[1].levelname for call in calls.call_args_list if call.args[0].name == __name__] == [
+        "WARNING"
+    ]
+    assert (alerts, callers) == ([], ["job"] * 3)
+
+
+def test_handler_for_other_records_does_not_format_info_of_the_context(run, module_logger):
+    add_handler(module_logger, logging.Formatter("%(user)s"), lambda record: hasattr(record, "user"))
+    add_handler(module_logger)
+    [text] = run(lambda ctx: ctx.log.info("paid"))
+    assert text.endswith(": paid")
+
+
+def test_mistake_in_a_call_that_is_only_stored_does_not_fail_the_job(run, module_logger):
+    [text] = run(lambda ctx: ctx.log.info("paid", extra={"name": "reserved"}))
+    assert text.endswith(": paid (could not be logged: KeyError)")
+
+
+def test_info_of_the_context_is_not_even_created_without_the_setting(journal_store, clock, module_logger):
+    seen = []
+    module_logger.addFilter(seen.append)
+    row = Workbench(journal_store, clock).run_once(lambda ctx: ctx.log.info("paid"))
+    assert (row.state, seen) == ("succeeded", [])
 
 
 def test_filters_of_the_logger_apply(run):

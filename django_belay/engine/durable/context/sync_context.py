@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
@@ -24,6 +25,7 @@ from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.cleanup import undo
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.pools import joined
+from django_belay.engine.durable.context import log_capture
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.waits import messages, signal_waits
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
@@ -460,6 +462,29 @@ class JobLog(logging.LoggerAdapter[logging.Logger]):
         self._prefix = f"job {ids}" if len(job_ids) == 1 else f"jobs {ids}"
         if len(job_ids) > self.MAX_IDS_SHOWN:
             self._prefix += f" and {len(job_ids) - self.MAX_IDS_SHOWN} more"
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        return self._choose_logger(level).isEnabledFor(level)
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        logger = self._choose_logger(level)
+        if logger.isEnabledFor(level):
+            msg, options = self.process(msg, kwargs)
+            options["stacklevel"] = options.get("stacklevel", 1) + 1  # Skip this frame.
+            try:
+                logger.log(level, msg, *args, **options)
+            except Exception as error:
+                if logger is self.logger:
+                    raise
+                # Without JOB_LOGS, this call would have done nothing, so a mistake in it must not fail the job.
+                with suppress(Exception):
+                    logger.log(level, "%s (could not be logged: %s)", msg, type(error).__name__)
+
+    def _choose_logger(self, level: int) -> logging.Logger:
+        """With ``JOB_LOGS``, a message of ``INFO`` or above is stored whatever the logger's level is."""
+        if level >= logging.INFO and not self.logger.isEnabledFor(level) and log_capture.is_capturing():
+            return log_capture.bypass_handlers(self.logger)
+        return self.logger
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         kwargs["extra"] = {**(self.extra or {}), **(kwargs.get("extra") or {})}

@@ -1,0 +1,175 @@
+"""Copy the records that a job logs to its run's log, for ``JOB_LOGS``.
+
+The handler comes last on each logger where propagation ends. It therefore sees every record once, and after the
+project's own handlers, whose filters and formatters decide its text: see ``log_text``.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import cache
+from typing import Final
+
+from django_belay._compat.cpython import list_loggers
+from django_belay.engine.durable.concurrency.pools import find_caller
+from django_belay.engine.durable.context.log_text import Text, render
+from django_belay.engine.run import active_run
+from django_belay.records.job_log import Message
+from django_belay.utils.log import is_own_logger
+from django_belay.utils.masking import clean_text
+
+MAX_NAME_BYTES: Final = 255
+#: Below ``WARNING``, these loggers report queries and the running of tasks, even for a job that logs nothing.
+_ROUTINE: Final = (
+    "django.db.backends.",
+    "psycopg.",
+    "asyncio.",
+    "celery.app.trace.",
+    "django.tasks.",
+    "django_tasks.",
+)
+
+
+class _ThreadState(threading.local):
+    def __init__(self) -> None:
+        #: Formatting a record's arguments may log again.
+        self.is_copying = False
+        #: The last record that each of the project's handlers has accepted.
+        self.delivered: dict[logging.Handler, logging.LogRecord] = {}
+
+
+_thread = _ThreadState()
+
+
+class JobLogHandler(logging.NullHandler):
+    """Libraries such as Celery don't take a ``NullHandler`` for the project's own logging configuration."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        # Python would use its handler of last resort if this one didn't exist.
+        if (
+            logging.lastResort
+            and record.levelno >= logging.lastResort.level
+            and not _list_handlers(logging.getLogger(record.name))
+        ):
+            logging.lastResort.handle(record)
+        _store(record)
+        return True
+
+
+HANDLER: Final = JobLogHandler()
+
+
+class _Witness(logging.Filter):
+    """The last filter of a project's handler. It notes what the others let through, so that they need not run twice."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        super().__init__()
+        self._handler = handler
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if is_capturing() and not _thread.is_copying:
+            _thread.delivered[self._handler] = record
+        return True
+
+
+def install() -> None:
+    """Put the handler in place before a run, because imports and jobs can configure logging at any time."""
+    for logger in [logging.root, *list_loggers().values()]:
+        if not isinstance(logger, logging.Logger) or (
+            logger.propagate and logger.parent and not logger.handlers
+        ):
+            continue
+        others = [handler for handler in logger.handlers if handler is not HANDLER]
+        handlers = [*others, HANDLER] if logger is logging.root or not logger.propagate else others
+        if handlers != logger.handlers:
+            logger.handlers = handlers  # Another thread may be iterating over the old list.
+        for handler in filter(_is_output, others):
+            if not (handler.filters and isinstance(handler.filters[-1], _Witness)):
+                filters = [one for one in handler.filters if not isinstance(one, _Witness)]
+                handler.filters = [*filters, _Witness(handler)]
+
+
+def is_capturing() -> bool:
+    """Return whether the calling code belongs to a run that keeps a log."""
+    run = active_run()
+    return bool(run and run.log)
+
+
+def bypass_handlers(logger: logging.Logger) -> logging.Logger:
+    """Return a stand-in for a logger that takes ``INFO`` records, and passes them only to the run's log."""
+    stand_in = _subclass(type(logger))(logger.name)
+    stand_in.level, stand_in.filters, stand_in.disabled = logging.INFO, logger.filters, logger.disabled
+    return stand_in
+
+
+@cache
+def _subclass(base: type[logging.Logger]) -> type[logging.Logger]:
+    class StandIn(base):  # type: ignore[valid-type,misc]
+        # A handler would not do, because error trackers wrap the base class's method to see every record.
+        def callHandlers(self, record: logging.LogRecord) -> None:  # noqa: N802
+            _store(record)
+
+    return StandIn
+
+
+def _store(record: logging.LogRecord) -> None:
+    run = active_run()
+    if not (run and run.log) or _thread.is_copying:
+        return
+    logger = logging.getLogger(record.name)
+    # A handler may log while it writes, so some of the notes can be about the record that it is writing.
+    delivered = [pair for pair in _thread.delivered.items() if _is_same_call(pair[1], record)]
+    for handler, _ in delivered:
+        del _thread.delivered[handler]
+    if not (_is_routine(record) or is_own_logger(logger)):
+        try:
+            _thread.is_copying = True
+            handlers = list(filter(_is_output, _list_handlers(logger)))
+            run.log.add(_build_message(record, render(record, handlers, delivered)))
+        finally:
+            _thread.is_copying = False
+
+
+def _is_same_call(first: logging.LogRecord, second: logging.LogRecord) -> bool:
+    """A filter may have replaced the record with a copy."""
+    return (first.created, first.lineno) == (second.created, second.lineno)
+
+
+def _list_handlers(logger: logging.Logger) -> list[logging.Handler]:
+    """Return the project's handlers that a logger's records reach."""
+    own = [handler for handler in logger.handlers if handler is not HANDLER]
+    return own + _list_handlers(logger.parent) if logger.propagate and logger.parent else own
+
+
+def _is_output(handler: object) -> bool:
+    return isinstance(handler, logging.Handler) and not isinstance(handler, logging.NullHandler)
+
+
+def _is_routine(record: logging.LogRecord) -> bool:
+    return f"{record.name}.".startswith(_ROUTINE) and record.levelno < logging.WARNING
+
+
+def _build_message(record: logging.LogRecord, text: Text) -> Message:
+    step, is_replayed = _locate()
+    return Message(
+        level=clean_text(str(record.levelname), max_bytes=MAX_NAME_BYTES),
+        logger=clean_text(str(record.name), max_bytes=MAX_NAME_BYTES),
+        step=clean_text(step, max_bytes=MAX_NAME_BYTES, keep_end=True),
+        text=text.text,
+        is_replayed=is_replayed,
+        is_formatted=text.is_formatted,
+    )
+
+
+def _locate() -> tuple[str, bool]:
+    """Return the calling code's step, and whether the run has yet to reach the last call of earlier runs."""
+    caller = find_caller()
+    if caller is None:
+        return "", False
+    attempt, sequence = caller
+    step = sequence.parents[-1] if sequence.parents else ""
+    if attempt.run.is_first or not (attempt.has_calls and attempt.steps.has_history):
+        return step, False
+    history = attempt.steps.history
+    return step, history.is_replaying() and (not step or bool(history.nested_in(step)))
