@@ -21,7 +21,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.engine.durable.waits.deadlocks import list_blocked
-from django_belay.engine.run import active_run
+from django_belay.engine.run import active_run, expect_result
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
@@ -254,6 +254,7 @@ def poll_delays(
     limit = check_seconds("timeout", timeout)
     if limit != 0:
         _warn_if_in_job()
+        expect_result()
     deadline = inf if limit is None else time.monotonic() + limit
     delay = first_s
     while (remaining := deadline - time.monotonic()) > 0:

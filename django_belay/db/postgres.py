@@ -446,10 +446,10 @@ def rollup_store(storage: PostgresStore) -> PostgresRollups:
     return PostgresRollups(storage.session)
 
 
-_storage_session: Session
+_storage_session: PoolSession
 
 
-def get_storage_session() -> Session:
+def get_storage_session() -> PoolSession:
     """Return the session of the storage that this worker process opened last."""
     return _storage_session
 

@@ -105,6 +105,15 @@ def active_run() -> Run | None:
     return None if run is None or run.has_ended or run._is_forked() else run
 
 
+def expect_result() -> None:
+    """Note that the calling job may wait for another's result, so that the other is not held back behind it."""
+    run = active_run()
+    if run and run.on_expecting and not run.expects_result:
+        with run.uninterrupted():
+            run.expects_result = True
+            run.on_expecting()
+
+
 class Run:
     """One execution of a claimed job, with its lease and interrupt state.
 
@@ -126,6 +135,8 @@ class Run:
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
+        expects_result: Whether an isolated job may be waiting for another job's result. See ``expect_result()``.
+        on_expecting: Called in the job's process to set ``expects_result`` in the worker process.
         on_cancel_stage: Called when ``cancel_stage`` advances, for a watchdog in another process.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
         on_revocation: Called in a task's process when the task may have been revoked. It must not block.
@@ -147,6 +158,7 @@ class Run:
         "claimed_at",
         "created_at",
         "definition",
+        "expects_result",
         "has_ended",
         "in_place_s",
         "is_abandoned",
@@ -157,6 +169,7 @@ class Run:
         "lease",
         "log",
         "on_cancel_stage",
+        "on_expecting",
         "on_paused",
         "on_revocation",
         "on_stuck",
@@ -198,7 +211,8 @@ class Run:
         self.log: RunLog | None = None
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
-        self.keeps_process = False
+        self.keeps_process = self.expects_result = False
+        self.on_expecting: Callable[[], None] | None = None
         self.on_paused: Callable[[bool], None] | None = None
         self.on_revocation: Callable[[], None] | None = None
         self.on_stuck: Callable[[Run], None] | None = None

@@ -5,6 +5,7 @@ The engine does not import Django. Connection cleanup and Django signals are sup
 
 from __future__ import annotations
 
+import math
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
@@ -80,6 +81,7 @@ class Hooks:
         around_attempt: Entered around an attempt, including its log records and signals.
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
+        get_process_limit: Returns how many jobs like one that ``around_process`` refused may run in its queue.
         before_process: Called with the socket of a new job process, before anything else is sent on it.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
         watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
@@ -103,6 +105,7 @@ class Hooks:
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
+    get_process_limit: Callable[[Run], float] = lambda _: math.inf
     before_process: Callable[[socket.socket], None] = lambda _: None
     connections_need_reset: Callable[[], bool] | None = None
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None

@@ -286,7 +286,7 @@ def test_slow_fork_costs_no_attempt(project):
         from django_belay import job
         from django_belay.engine.worker import isolated_executor
 
-        isolated_executor.START_S = 4
+        isolated_executor.START_S = 2
         signals.celeryd_after_setup.connect(lambda **_: os.register_at_fork(after_in_child=hold), weak=False)
 
         def hold():
@@ -310,7 +310,7 @@ def test_process_that_never_finishes_starting_is_replaced(project):
         from celery import signals
         from django_belay.engine.worker import isolated_executor
 
-        isolated_executor.START_S, isolated_executor.MAX_START_S = 0.5, 4
+        isolated_executor.START_S, isolated_executor.MAX_START_S = 0.25, 4
 
         @signals.worker_process_init.connect
         def hang_once(**_):

@@ -12,3 +12,10 @@ def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():
         job.start()
         job.join(5)
         assert budget.in_use == 1
+
+
+def test_one_process_may_wait_for_the_connections_of_threads():
+    budget = Budget("default", shares=1, configured=4, pool_size=None, logs=False)
+    assert budget.count_room(2, 0) == 2
+    budget.in_use = 4
+    assert (budget.count_room(2, 0), budget.count_room(2, 2)) == (1, 0)

@@ -30,6 +30,7 @@ from django_belay.contrib.celery.current import (
     find_job,
     with_storage,
 )
+from django_belay.engine.run import expect_result
 from django_belay.exceptions import BelayError
 
 STATE, GROUP = "state", "group"
@@ -88,6 +89,8 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
         run = current_task_run.get()
         if run is not None and run.task_id == str(task_id) and run.result:
             return dict(self.decode_result(json.dumps(run.result)))
+        if run is not None and run.task_id != str(task_id):
+            expect_result()  # The task may be polling ready().
         job = with_storage(lambda storage: find_job(storage, str(task_id)))
         stored = self._read(task_id, STATE)
         if not stored.get("overrides_job") and job is not None and _has_result(job):

@@ -26,12 +26,14 @@ from django_belay.contrib.celery.current import (
     scheduled_enqueue,
 )
 from django_belay.contrib.celery.message import Message
+from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.engine.durable.running_job import note_task_sent
+from django_belay.engine.run import expect_result
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Inserted
@@ -88,6 +90,12 @@ class JobProducer:
                 message = message.compress()
             run.next_message = (message, options)  # A retry is another attempt of the same job.
             return
+        if (
+            run
+            and not message.headers.get("ignore_result")
+            and not isinstance(self._app.backend, ResultBackend)
+        ):
+            expect_result()  # Another result backend would not report a wait.
         job = self._build_job(message, options)
         if (enqueue_for_entry := scheduled_enqueue.get()) is not None:
             enqueue_for_entry(job)

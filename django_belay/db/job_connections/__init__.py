@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 # An isolated job has one connection for the ORM and one for its steps. An extension's task has only the first.
 CONNECTIONS_PER_PROCESS = 2
+
+_COUNT_PARAMS = {"application_name": "belay-count", "connect_timeout": 5, "tcp_user_timeout": 5000}
 
 
 class JobConnections:
@@ -92,27 +94,41 @@ class JobConnections:
         if DEFAULT_DB_ALIAS not in self._pools and connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
             yield True
             return
-        count = 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
         budget, deadline = self._pools[DEFAULT_DB_ALIAS].budget, time.monotonic() + timeout_s
+        count, headroom = _count_connections(run), self._headroom or self._get_headroom()
         # This wait is outside the budget's queue, where it would hold up jobs that can reuse a connection.
-        headroom = self._headroom or self._get_headroom()
-        if headroom and not headroom.acquire(count, run, timeout_s):
+        if not headroom.acquire(count, run, timeout_s):
             yield False
             return
         try:
-            with budget.reserve(count, run, deadline - time.monotonic()) as granted:
+            is_first = self._list_rivals(run)[0] is run
+            with budget.reserve(count, run, deadline - time.monotonic(), force=is_first) as granted:
                 yield granted
         finally:
-            if headroom:
-                headroom.release(count)
+            headroom.release(count, run)
 
-    def _get_headroom(self) -> Headroom | None:
+    def get_process_limit(self, run: Run) -> float:
+        """Return how many jobs like ``run`` its queue has room for, including those that are running."""
+        count, headroom, queue = _count_connections(run), self._get_headroom(), run.job.queue
+        budget = self._pools[DEFAULT_DB_ALIAS].budget
+        in_budget = max(budget.count_room(count, headroom.reserved), not self._list_rivals(run))
+        return len(headroom.list_jobs(queue)) + min(headroom.count_room(count, queue), in_budget)
+
+    def _list_rivals(self, run: Run) -> list[Run]:
+        """Return the admitted jobs of a run's queue, the first of which may exceed the budget.
+
+        ``JOB_CONNECTIONS`` is a limit that the project chose, so with it only one job in all queues may.
+        """
+        is_configured = self._pools[DEFAULT_DB_ALIAS].budget.is_configured
+        return self._get_headroom().list_jobs(None if is_configured else run.job.queue)
+
+    def _get_headroom(self) -> Headroom:
         with self._lock:
-            if self._headroom is None and not conf.get().job_connections:
+            if self._headroom is None:
                 from django_belay.db.job_connections.headroom import Headroom  # It needs libpq.
 
                 pool = self._pools[DEFAULT_DB_ALIAS]
-                self._headroom = Headroom(pool, self.reports, processes=self._processes)
+                self._headroom = Headroom(pool, self.reports, _connect_to_count, processes=self._processes)
             return self._headroom
 
     def _is_job_thread(self) -> bool:
@@ -148,6 +164,20 @@ class JobConnections:
             pool_size=django_pool_size(connections.settings[alias]),
             logs=self._logs_budget,
         )
+
+
+def _count_connections(run: Run) -> int:
+    return 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
+
+
+def _connect_to_count() -> AbstractContextManager[Any]:
+    """Borrow a connection of the storage if the default database's limits apply to it, or else open one."""
+    from django_belay.db.connect import open_connection
+    from django_belay.db.postgres import get_storage_session
+
+    if _holds_jobs(DEFAULT_DB_ALIAS):
+        return get_storage_session().borrow()
+    return closing(open_connection(DEFAULT_DB_ALIAS, _COUNT_PARAMS))
 
 
 def _holds_jobs(alias: str) -> bool:

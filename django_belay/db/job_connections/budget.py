@@ -46,6 +46,7 @@ class Budget:
         self._alias = alias
         self._shares = shares
         self._configured = configured
+        self.is_configured = bool(configured)
         self._pool_size = pool_size or math.inf
         self._must_log = logs
         self._limit = self._limit_for(DEFAULT_CAPACITY)
@@ -123,18 +124,26 @@ class Budget:
             self.in_use -= 1
             self._wake_next()
 
+    def count_room(self, count: int, requested: int) -> float:
+        """Return how many more processes may ask for ``count``, if others have ``requested`` so many in all.
+
+        One may wait in line for the connections of threads, which would otherwise never leave any.
+        """
+        free = self._limit - requested
+        return max((free - self.in_use) / count, free >= count and requested == self._reserved)
+
     @contextmanager
-    def reserve(self, count: int, run: Run, timeout_s: float) -> Iterator[bool]:
-        """Count the connections of another process. Yield whether there was room in time."""
+    def reserve(self, count: int, run: Run, timeout_s: float, *, force: bool = False) -> Iterator[bool]:
+        """Count the connections of another process. Yield whether there was room in time, or ``force`` is set."""
 
         def take() -> bool:
-            granted = self._has_room(count)
+            granted = force or self._has_room(count)
             if granted:
                 self._reserved += count
             return granted
 
         with self._lock:
-            granted = not (self._waiters or run.pending) and take()
+            granted = (force or not self._waiters) and not run.pending and take()
         granted = granted or self._wait(take, run, timeout_s)
         try:
             yield granted

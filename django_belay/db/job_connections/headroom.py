@@ -2,6 +2,9 @@
 
 Suppose that the server allows 20 connections and has 15, four of which belong to this worker's task processes.
 There is room for one more, so five tasks may run, whether those four processes are now busy or idle.
+
+Whatever the count, each queue may run one job. A job that expects another's result is not that one, because the
+other job may be in the same queue.
 """
 
 from __future__ import annotations
@@ -10,17 +13,18 @@ import math
 import threading
 import time
 from collections import Counter, deque
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS
+import psycopg
 
-from django_belay.db.connect import open_connection
 from django_belay.db.job_connections.budget import MINIMUM, WORKER_SHARE, find_room
 from django_belay.db.job_connections.pool import Pool
 from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
-from django_belay.storage.postgres.capacity import Limit, read_backends, read_limits
+from django_belay.storage.postgres.capacity import Limit, read_backends
 from django_belay.storage.postgres.pooler import is_pooled
 
 #: How often to count while jobs wait, while they overlap, and while they run one at a time.
@@ -34,19 +38,22 @@ SPARE = 4
 STARTING_SPARE = 8
 
 _CHECK_S = 0.2
-_PARAMS = {"application_name": "belay-count", "connect_timeout": 5, "tcp_user_timeout": 5000}
+
+Connect = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
 
 
 class Headroom:
-    """Admits isolated jobs in order. It counts in a thread, on a connection that it closes at once."""
+    """Admits isolated jobs in order. It counts in a thread, on the connection that ``connect`` lends it."""
 
-    def __init__(self, pool: Pool, reports: Reports, *, processes: int) -> None:
+    def __init__(self, pool: Pool, reports: Reports, connect: Connect, *, processes: int) -> None:
         self._pool = pool
+        self._connect = connect
         self._reports = reports
         self._processes = processes
         self._changed = threading.Condition()
         self._waiters: deque[Run] = deque()
-        self._jobs = self._reserved = 0
+        self._jobs: list[Run] = []  # In order of admission.
+        self.reserved = 0
         self._ceiling = math.inf
         self._is_at_high_water = False  # Otherwise the ceiling may only be leaving room for other workers.
         self._counted_at = -math.inf
@@ -55,40 +62,56 @@ class Headroom:
 
     def acquire(self, count: int, run: Run, timeout_s: float) -> bool:
         """Reserve a job's connections. Return false on timeout or interruption."""
+        deadline = time.monotonic() + timeout_s
         with self._changed:
-            if not self._waiters and self._take(count):
-                return True
-            deadline = time.monotonic() + timeout_s
             self._waiters.append(run)
             try:
-                while not run.pending and time.monotonic() < deadline:
-                    if self._waiters[0] is run and self._take(count):
-                        return True
+                while not self._may_start(count, run):
+                    if run.pending or time.monotonic() >= deadline:
+                        return False
                     self._changed.wait(min(_CHECK_S, timeout_s))
-                return False
+                self._jobs.append(run)
+                self.reserved += count
+                return True
             finally:
                 self._waiters.remove(run)
                 self._changed.notify_all()
 
-    def release(self, count: int) -> None:
+    def release(self, count: int, run: Run) -> None:
         with self._changed:
-            self._jobs -= 1
-            self._reserved -= count
-            if self._waiters:
-                self._changed.notify_all()
+            self._jobs.remove(run)
+            self.reserved -= count
+            self._changed.notify_all()
 
-    def _take(self, count: int) -> bool:
-        if self._pool.is_direct is not False and not self._has_room(count):
-            return False
-        self._jobs += 1
-        self._reserved += count
-        return True
+    def list_jobs(self, queue: str | None = None) -> list[Run]:
+        """Return the admitted jobs of a queue, or of all queues."""
+        with self._changed:
+            return [run for run in self._jobs if queue in (None, run.job.queue)]
 
-    def _has_room(self, count: int) -> bool:
-        if not self._jobs:
+    def count_room(self, count: int, queue: str) -> float:
+        """Return how many more jobs of a queue would be admitted, if each needs ``count`` connections."""
+        with self._changed:
+            if not self._applies():
+                return math.inf
+            self._count_if_due(WAITING_INTERVAL_S if self._jobs else QUIET_INTERVAL_S)
+            return max((self._ceiling - self.reserved) / count, self._is_owed_a_job(queue))
+
+    def _applies(self) -> bool:
+        return self._pool.is_direct is not False and not self._pool.budget.is_configured
+
+    def _is_owed_a_job(self, queue: str) -> bool:
+        return all(run.expects_result for run in self._jobs if run.job.queue == queue)
+
+    def _may_start(self, count: int, run: Run) -> bool:
+        if not self._applies():
+            return True
+        if self._is_owed_a_job(run.job.queue):
             self._count_if_due(QUIET_INTERVAL_S)  # This keeps the reports from filling their pipe.
             return True
-        fits = self._reserved + count <= self._ceiling
+        return self._waiters[0] is run and self._has_room(count)
+
+    def _has_room(self, count: int) -> bool:
+        fits = self.reserved + count <= self._ceiling
         self._count_if_due(BUSY_INTERVAL_S if fits else WAITING_INTERVAL_S)
         now, since = time.monotonic(), self._counting_since
         if since is not None and now - self._counted_at > MAX_AGE_S and now - since < COUNT_WAIT_S:
@@ -117,15 +140,15 @@ class Headroom:
             self._changed.notify_all()
 
     def _count(self) -> list[Limit]:
-        """Return the limits without the counting connection, and forget the connections that have closed."""
-        with closing(open_connection(DEFAULT_DB_ALIAS, _PARAMS)) as connection:
-            if is_pooled(connection):
+        """Renew the pool's count and return it, and forget the connections that have closed."""
+        with self._connect() as connection:
+            if self._pool.is_direct is None and is_pooled(connection):
                 return []
             self._owners.update(self._reports.read())
-            with connection.transaction():  # Both queries see the same sessions.
-                limits, backends = read_limits(connection), read_backends(connection)
+            # In this order, a connection that opens or closes meanwhile counts as another client's.
+            limits, backends = self._pool.count(connection), read_backends(connection)
         self._owners = {backend: self._owners[backend] for backend in backends & self._owners.keys()}
-        return [Limit(capacity, used - 1) for capacity, used in limits]
+        return limits
 
     def _find_ceiling(self, limits: list[Limit]) -> float:
         """Return how many connections jobs may reserve: those that their processes have, plus the room."""
@@ -133,7 +156,7 @@ class Headroom:
             return math.inf
         # A connection that no job has reserved, such as that of a task's thread, counts as another client's.
         held = Counter(self._owners.values())
-        own = len(held) + min(sum(count > 1 for count in held.values()), self._reserved - self._jobs)
+        own = len(held) + min(sum(count > 1 for count in held.values()), self.reserved - len(self._jobs))
         free = min(capacity - used for capacity, used in limits)
         spare = STARTING_SPARE if self._counted_at == -math.inf else SPARE
         share = math.ceil((free - spare) * WORKER_SHARE / self._processes)

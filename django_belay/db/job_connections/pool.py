@@ -166,7 +166,7 @@ class Pool:
         try:
             if not is_pooled(connection):
                 connection.execute(_WATCH_CLIENT)
-                limits = self._count(connection)
+                limits = self.count(connection)
         except psycopg.Error:  # Treat a server that only resembles PostgreSQL like a pooler.
             if connection.closed:
                 raise
@@ -174,7 +174,8 @@ class Pool:
         self.is_direct = bool(limits)
         self.budget.set_capacity(min((limit.capacity for limit in limits), default=None))
 
-    def _count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
+    def count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
+        """Count the server's connections, using any that connects as this pool's do."""
         limits = read_limits(connection)
         self._room = find_room(limits)
         self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
@@ -198,7 +199,7 @@ class Pool:
         self._counted_at = time.monotonic()  # Other jobs need not count as well.
         connection.autocommit = True  # Django sets it for every job.
         with suppress(psycopg.Error):  # The caller replaces a connection that was lost.
-            self._count(connection)
+            self.count(connection)
         if self._room < 0 and not self._is_exempt():
             connection.close()
             self._counted_at -= COUNT_INTERVAL_S  # The next job may have to make way too.

@@ -332,6 +332,11 @@ class Runner:
         return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay, is_declined=True))
 
 
+def build_release(run: Run) -> Ack:
+    """Return the ack that puts a job back at its place in the queue, without using an attempt."""
+    return Ack(run.lease, Snoozed(until=run.job.ready_at or run.claimed_at))
+
+
 def get_definition(registered: JobDefinition, job: Job) -> JobDefinition:
     """Return what to run for a job whose kind has this definition."""
     return compensating.get_definition(registered) if is_compensating(job) else registered

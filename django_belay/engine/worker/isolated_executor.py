@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from django_belay.contract.job import Job, Step
-from django_belay.engine.execution.runner import DecidedRun, Runner
+from django_belay.engine.execution.runner import DecidedRun, Runner, build_release
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
 from django_belay.engine.isolation import IsolatedRun
@@ -33,19 +33,22 @@ from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
+from django_belay.engine.worker.crowded_queues import CrowdedQueues
 from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.engine.worker.forwarded_calls import Call
 from django_belay.engine.worker.memory_limit import RefusedLimit
 from django_belay.engine.worker.pipe import Pipe
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import ProcessDied, Shutdown, Snooze, StorageError, Timeout
+from django_belay.exceptions import ProcessDied, Snooze, StorageError, Timeout
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 
-# The longest that a job waits for room in the connection budget and then for its process, half for each.
-START_S = 60.0
+# A job that has no room in the connection budget after this long is released, so that another worker can run it.
+ROOM_S = 1.0
+# The longest that a job then waits for its process.
+START_S = 30.0
 # A process that is still starting after this long is replaced.
 MAX_START_S = 300.0
 # The time that a job's process has to flush its buffers and exit.
@@ -89,7 +92,11 @@ class Held:
     hold: Hold | None
 
 
-_Progress = Call | Counted | Paused | Held | CancelStage | Message | RefusedLimit
+class Expecting:
+    """The message of ``expect_result()``, which a job's process sends to the worker process."""
+
+
+_Progress = Call | Counted | Paused | Held | Expecting | CancelStage | Message | RefusedLimit
 
 
 class IsolatedExecutor:
@@ -112,8 +119,7 @@ class IsolatedExecutor:
         self._spawn = spawn
         self._lock = threading.Lock()
         self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
-        self._waiting: set[Run] = set()  # The runs that are waiting for room in the connection budget.
-        self._waiting_lock = threading.Lock()
+        self.crowded_queues = CrowdedQueues(services)
         self._idle: list[_JobProcess] = []
         #: How long the last run of each kind took, if its process could be reused.
         self.durations_s: dict[str, float] = {}
@@ -154,12 +160,11 @@ class IsolatedExecutor:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run an isolated job, blocking until it finishes or its process exits, and return its acks."""
         started = time.perf_counter()
-        self._waiting.add(run)
-        reservation = self._services.hooks.around_process(run, START_S / 2)
+        reservation = self._services.hooks.around_process(run, ROOM_S)
         with reservation as may_start, contextlib.suppress(EOFError, OSError):
-            with self._waiting_lock:
-                self._waiting.discard(run)
-            if may_start and run.pending is None and (process := self._get_process(run)):
+            if not may_start and run.pending is None:
+                return self._release(run)
+            if run.pending is None and (process := self._get_process(run)):
                 return self._run_in_process(run, process)
             may_start = False
         run.end()
@@ -168,12 +173,6 @@ class IsolatedExecutor:
         error = self._exit_error(run) if may_start else Snooze(run.job.ready_at or run.claimed_at)
         duration_s = time.perf_counter() - started
         return self._runner.execute_all(DecidedRun(run, error, duration_s=duration_s))
-
-    def release_waiting(self) -> None:
-        """Release the jobs that are waiting for connections, so that none starts late in a grace period."""
-        with self._waiting_lock:
-            for run in list(self._waiting):
-                run.interrupt(Shutdown)
 
     def close(self) -> None:
         """Let the idle processes run their exit handlers."""
@@ -184,12 +183,20 @@ class IsolatedExecutor:
             if process.is_ready:  # The fork server kills the others when this process exits.
                 process.wait_for_exit()
 
+    def _release(self, run: IsolatedRun) -> list[Ack]:
+        """Leave a job that has no room to another worker. It has not run, so no signal or statistic reports it."""
+        run.end()
+        self.crowded_queues.add(run)
+        acks = [build_release(run)]
+        self._runner.finisher.submit(acks, False)
+        return acks
+
     def _get_process(self, run: IsolatedRun) -> _JobProcess | None:
         """Return a process that is ready for the job, or ``None`` if the job should be claimed again."""
         process = self._take_idle(run)
         process = process or _JobProcess(self._ensure_server(), self._services, run.job.kind)
         try:
-            if process.wait_until_ready(run, START_S / 2):
+            if process.wait_until_ready(run, START_S):
                 return process
         except (EOFError, OSError):
             run.status = process.wait_for_exit()
@@ -349,6 +356,9 @@ class _JobProcess:
                 run.set_paused(message.is_paused)
             elif isinstance(message, Held):
                 self._services.held_slots.set_held(run, message.hold)
+            elif isinstance(message, Expecting):
+                run.expects_result = True
+                self._services.wake_claims()
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
             elif isinstance(message, Message):

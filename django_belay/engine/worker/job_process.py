@@ -20,7 +20,7 @@ from django_belay.engine.socket_passing import receive_socket
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker import forks
 from django_belay.engine.worker.forwarded_calls import WorkerLink
-from django_belay.engine.worker.isolated_executor import Assignment, Counted, Held, Paused
+from django_belay.engine.worker.isolated_executor import Assignment, Counted, Expecting, Held, Paused
 from django_belay.engine.worker.job_control import JobControl
 from django_belay.engine.worker.memory_limit import limit_memory
 from django_belay.engine.worker.pipe import Pipe
@@ -123,6 +123,7 @@ def _build_run(assignment: Assignment, services: Services, link: WorkerLink) -> 
     if run.definition.options.chunk is not None:
         run = ChunkRun([run])
     run.on_paused = lambda is_paused: link.report(Paused(is_paused))
+    run.on_expecting = lambda: link.report(Expecting())
     run.on_cancel_stage = link.report
     run.on_stuck = lambda _: os.killpg(0, signal.SIGKILL)
     return run

@@ -393,8 +393,6 @@ class WorkerProcess:
             if self.executor.is_stalled() and not self.acks.pending and not self._is_claiming():
                 return False
             self.executor.start_queued()
-            if self.executor.isolation is not None and self._deadline < math.inf:
-                self.executor.isolation.release_waiting()
             if not self._is_claiming():
                 self.producer.release_overdue(timeout_s=0)
                 self.producer.start_due(all_=True)

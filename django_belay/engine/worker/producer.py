@@ -38,7 +38,7 @@ from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Snoozed
 from django_belay.engine.chunk_run import ChunkCollector
-from django_belay.engine.execution.runner import Runner, build_start_failure
+from django_belay.engine.execution.runner import Runner, build_release, build_start_failure
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
@@ -46,7 +46,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolated_executor import START_S
+from django_belay.engine.worker.isolated_executor import ROOM_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.refills import THREADS, Refills
 from django_belay.engine.worker.slots import (
@@ -405,7 +405,8 @@ class Producer:
         # An adaptive limit could never grow if inherited slots filled it.
         for queue in self._slots.inherited.keys() & limits:
             limits[queue] = min(limits[queue] + self._slots.inherited[queue], self._queues[queue].limit)
-        self._concurrency = limits
+        isolation = self._executor.isolation
+        self._concurrency = isolation.crowded_queues.reduce(limits) if isolation else limits
         active = self._list_active_queues()
         capacities = get_capacities(self._concurrency, self._slots.running, active)
         self._has_full_queue = any(capacity <= 0 for _, capacity in capacities)
@@ -666,8 +667,7 @@ class Producer:
 
     def _release(self, runs: Sequence[Run], timeout_s: float) -> None:
         """Return jobs to their places in the queue. Wait for that, because a claim would skip them meanwhile."""
-        acks = [Ack(run.lease, Snoozed(until=run.job.ready_at or run.claimed_at)) for run in runs]
-        self._acks.put_and_wait(acks, timeout_s)
+        self._acks.put_and_wait([build_release(run) for run in runs], timeout_s)
         self._ahead = {}
         self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
@@ -725,7 +725,7 @@ class Producer:
         if options.chunk is not None:
             limit_s += options.chunk.gather_s
         if options.is_isolated:
-            limit_s += START_S
+            limit_s += ROOM_S + START_S
         return limit_s
 
     def _prefetch_steps(self, runs: Sequence[Run]) -> None:

@@ -40,6 +40,7 @@ def worker_hooks(job_connections: JobConnections) -> Hooks:
         after_job=job_connections.after_job,
         around_async=partial(OwnSyncThread, job_connections),
         around_process=job_connections.reserve_for_process,
+        get_process_limit=job_connections.get_process_limit,
         before_process=job_connections.reports.share,
     )
 

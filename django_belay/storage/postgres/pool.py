@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -114,6 +114,10 @@ class PoolSession:
             return
         with translate_errors(), self._connection() as connection, PipelinedTransaction(connection) as opened:
             yield opened
+
+    def borrow(self) -> AbstractContextManager[BoundedConnection]:
+        """Lend a connection in autocommit mode, for queries about the server."""
+        return self._connection()
 
     def is_joined(self) -> bool:
         return False

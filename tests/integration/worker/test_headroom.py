@@ -14,11 +14,19 @@ import psycopg
 import pytest
 from django.db import connections
 
+from django_belay.db import job_connections, postgres
 from django_belay.db.job_connections import JobConnections, headroom
 from django_belay.db.job_connections.reports import Reporter
 from django_belay.exceptions import Shutdown
+from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from tests.integration.workers import eventually
 from tests.unit.engine.factories import make_run
+
+
+def make_isolated(*, is_task=True, queue="q"):
+    run = make_run(queue=queue)
+    run.definition = replace(run.definition, extension=Mock() if is_task else None)
+    return run
 
 
 class Worker:
@@ -32,17 +40,21 @@ class Worker:
         self.manager._bind(Mock(alias="default", vendor="postgresql"))
         self.gate = self.manager._get_headroom()
 
-    def reserve(self, timeout_s=0, *, is_task=True, run=None):
-        run = run or make_run()
-        run.definition = replace(run.definition, extension=Mock() if is_task else None)
-        return self.manager.reserve_for_process(run, timeout_s)
+    def reserve(self, timeout_s=0, *, run=None, **options):
+        return self.manager.reserve_for_process(run or make_isolated(**options), timeout_s)
+
+    def get_limit(self, **options):
+        return int(self.manager.get_process_limit(make_isolated(**options)))
 
     def start(self, count=12, **options):
         """Try to start jobs, and return how many were admitted."""
         admitted = 0
         for _ in range(count):
-            admitted += self._stack.enter_context(self.reserve(**options))
-            eventually(lambda: not self.gate or self.gate._counting_since is None)
+            with ExitStack() as job:
+                if job.enter_context(self.reserve(**options)):
+                    admitted += 1
+                    self._stack.push(job.pop_all())
+            eventually(lambda: self.gate._counting_since is None)
         return admitted
 
     def report(self, process, opened):
@@ -54,24 +66,27 @@ class Worker:
 
 @pytest.fixture
 def plan(postgres_server, monkeypatch):
-    """Count as a role that may have 20 connections."""
+    """Count as a role that may have 20 connections, of which the storage has one."""
     role = f"plan_{uuid.uuid4().hex}"
     params = {**postgres_server.parameters, "autocommit": True}
+    login = params | {"user": role, "password": "test"}
     with psycopg.connect(**params) as admin, ExitStack() as stack:
         admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'test' CONNECTION LIMIT 20")
         stack.callback(admin.execute, f"DROP ROLE {role}")
 
         def connect():
-            return stack.enter_context(
-                closing(psycopg.connect(**params | {"user": role, "password": "test"}))
-            )
+            return stack.enter_context(closing(psycopg.connect(**login)))
 
         def settle(count):
             query = "SELECT count(*) FROM pg_stat_activity WHERE usename = %s"
             eventually(lambda: admin.execute(query, [role]).fetchone() == (count,))
 
-        counter = Mock(side_effect=lambda *_: connect())
-        monkeypatch.setattr(headroom, "open_connection", counter)
+        # The storage's connection, which is one of those in use.
+        session = stack.enter_context(closing(PoolSession(login, PoolOptions(size=1, min_size=1))))
+        settle(1)
+        counter = Mock(side_effect=session.borrow)
+        monkeypatch.setattr(postgres, "get_storage_session", lambda: SimpleNamespace(borrow=counter))
+        monkeypatch.setattr(job_connections, "_holds_jobs", lambda _: True)
         for name in ("WAITING_INTERVAL_S", "BUSY_INTERVAL_S", "COUNT_WAIT_S"):
             monkeypatch.setattr(headroom, name, 600)
         yield SimpleNamespace(
@@ -83,7 +98,7 @@ def plan(postgres_server, monkeypatch):
 
 
 def test_jobs_fill_the_room_and_one_always_starts(plan):
-    used = 0
+    used = 1
     # With 4 in use, a worker leaves room to another one that counts at the same time.
     for total, is_task, expected in [
         (4, True, 4),
@@ -98,8 +113,55 @@ def test_jobs_fill_the_room_and_one_always_starts(plan):
     assert plan.counter.call_count == 5
 
 
+def test_each_queue_runs_one_job_on_a_full_server(plan):
+    plan.connect(19)
+    worker = plan.worker()
+    assert worker.start(queue="video") == 1
+    assert (worker.get_limit(queue="video"), worker.get_limit(queue="mail")) == (1, 1)
+    assert worker.start(queue="mail") == 1
+
+
+def test_job_of_an_idle_queue_passes_those_that_wait(plan):
+    plan.connect(16)
+    worker, waiting = plan.worker(), make_isolated(queue="video")
+    assert worker.start(queue="video") == 1
+    with ThreadPoolExecutor(1) as thread:
+        admitted = thread.submit(worker.start, 1, timeout_s=60, run=waiting)
+        eventually(lambda: worker.gate._waiters)
+        started = worker.start(queue="mail")
+        waiting.pending = Shutdown
+    assert (started, admitted.result()) == (1, 0)
+
+
+def test_job_that_expects_a_result_makes_room_for_one_more(plan):
+    plan.connect(16)
+    worker, parent = plan.worker(), make_isolated()
+    assert (worker.start(1, run=parent), worker.start(), worker.get_limit()) == (1, 0, 1)
+    parent.expects_result = True
+    assert (worker.get_limit(), worker.start(), worker.get_limit()) == (2, 1, 2)
+
+
+@pytest.mark.parametrize(("configured", "expected"), [(None, 1), (4, 0)])
+def test_only_a_chosen_budget_stops_an_idle_queue(plan, settings, configured, expected):
+    settings.BELAY = {**settings.BELAY, "JOB_CONNECTIONS": configured}
+    worker = plan.worker()
+    worker.gate._pool.budget.set_capacity(8)
+    assert (worker.start(queue="video"), worker.get_limit(queue="video")) == (4, 4)
+    assert (worker.get_limit(queue="mail"), worker.start(queue="mail")) == (expected, expected)
+
+
+def test_count_opens_a_connection_if_the_storage_is_elsewhere(plan, monkeypatch):
+    [counting] = plan.connect(1)
+    plan.connect(12)
+    monkeypatch.setattr(job_connections, "_holds_jobs", lambda _: False)
+    monkeypatch.setattr("django_belay.db.connect.open_connection", lambda *_: counting)
+    assert plan.worker().start() == 2
+    assert counting.closed
+    assert not plan.counter.called
+
+
 def test_connections_of_idle_processes_count_once(plan):
-    worker, opened = plan.worker(), plan.connect(17)
+    worker, opened = plan.worker(), plan.connect(16)
     for process, connection in zip([1, 2, 3, 3, 4], opened, strict=False):
         worker.report(process, connection)
     opened[4].close()
@@ -108,7 +170,7 @@ def test_connections_of_idle_processes_count_once(plan):
 
 
 def test_waiting_job_starts_when_other_clients_leave(plan, monkeypatch):
-    worker, opened = plan.worker(), plan.connect(16)
+    worker, opened = plan.worker(), plan.connect(15)
     assert worker.start() == 1
     interrupted = make_run()
     interrupted.pending = Shutdown
