@@ -268,21 +268,12 @@ def test_changing_code(guide):
     old_jobs = """
         from shop.steps import charge
 
-        @job
-        def fulfill(order_id: int):
+        @job(max_attempts=1)
+        def fulfill(ctx, order_id: int):
             charge(order_id)
-            raise ConnectionError
-
-        @job
-        def unguarded(order_id: int):
-            fulfill(order_id)
+            ctx.wait_signal("packed")
     """
     jobs = """
-        @job
-        def unguarded(order_id: int):
-            check_fraud(order_id)
-            charge(order_id)
-
         @job
         def research(ctx):
             transcribe()
@@ -291,31 +282,44 @@ def test_changing_code(guide):
     """
     files = {"shop/steps.py": make_steps("charge", "check_fraud")}
     guide.open("changing-code.md", files=files, jobs=RESEARCH_STEPS + dedent(jobs), worker=False)
-    new_jobs = (project.path / "shop/jobs.py").read_text()
-    project.write_jobs(old_jobs)
-    guide.execute("charged, handle = [f.using(max_attempts=1).enqueue(1) for f in (fulfill, unguarded)]")
-    project.work()
-    project.write("shop/jobs.py", new_jobs)
-    project.start_worker()
-
-    guide.execute("charged.retry()")
-    get_result(guide, "charged")
-    get_result(guide, "fulfill.enqueue(2)")
-    assert guide.notes() == ["charge 1", "charge 1", "check_fraud 2", "charge 2"]
-
-    report, mismatch = (
+    with (project.path / "settings.py").open("a") as file:
+        file.write('\nBELAY["STRICT_REPLAY"] = "freeze"\n')
+    source = (project.path / "shop/jobs.py").read_text()
+    last_call = "    charge(order_id)\n"
+    guarded = source.replace("fulfill(order_id", "fulfill(ctx, order_id")
+    guarded = guarded.replace(last_call, f'{last_call}    ctx.wait_signal("packed")\n')
+    difference, report = (
         block.text for block in blocks(GUIDES / "changing-code.md") if block.language == "text"
     )
-    guide.execute("handle.retry()")
-    assert get_error(guide) == "JobFailed"
-    error = guide("handle.refresh().job.errors[-1]['error']")
-    assert mismatch.strip().replace(PLACEHOLDER, str(guide("handle.id"))) in error
+    project.write_jobs(old_jobs)
+    guide.execute("handle = fulfill.using(max_attempts=1).enqueue(1)")
+    project.work()
+
+    project.write("shop/jobs.py", guarded.replace('patched("fraud-check")', "True"))
+    checked = project.manage("belay_replay", "--unfinished", check=False)
+    assert checked.returncode == 3
+    assert checked.stdout.startswith(difference.strip().replace(PLACEHOLDER, str(guide("handle.id"))))
+    project.write("shop/jobs.py", guarded)
+    assert guide.run_next() == "The code matches 1 job.\n"
+
+    project.write("shop/jobs.py", guarded.replace('patched("fraud-check")', "True"))
+    guide.execute("handle.signal('packed')")
+    project.work()
+    assert guide("handle.refresh().state") == "paused"
+
+    project.write("shop/jobs.py", guarded)
+    project.start_worker()
+    guide.run_next()
+    get_result(guide)
+    guide.execute("handle = fulfill.enqueue(2)")
+    guide.wait_for_state("awaiting")
+    assert guide.notes() == ["charge 1", "check_fraud 2", "charge 2"]
 
     guide.execute("handle = research.enqueue()")
     guide.wait_for_state("awaiting")
     guide.job_id = guide("handle.id")
     expected = re.sub("until .*", "", report.replace(PLACEHOLDER, str(guide.job_id)))
-    assert re.sub("until .*", "", guide.run_rest()) == expected * 2
+    assert re.sub("until .*", "", guide.run_rest()) == expected
 
 
 def test_forks(guide):
