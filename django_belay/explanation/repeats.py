@@ -1,4 +1,4 @@
-"""List the finished work that a fork does again."""
+"""List the work that a fork does again."""
 
 from __future__ import annotations
 
@@ -13,10 +13,21 @@ from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.records import cleanup
 from django_belay.records.compensations import find_undone_step, is_work
-from django_belay.records.reserved import AWAIT, CHILDREN_WAIT, EFFECTS, MESSAGE_SIGNAL, REQUEST, SLEEP, SPAWN
+from django_belay.records.reserved import (
+    AWAIT,
+    CHILDREN_WAIT,
+    EFFECTS,
+    FAILED,
+    MESSAGE_SIGNAL,
+    REQUEST,
+    SLEEP,
+    SPAWN,
+)
 from django_belay.records.step_history import described_steps, read_header, read_value, without_until
+from django_belay.records.unfinished_calls import list_unanswered
 from django_belay.storage.base import NewStep
 
+from .errors import get_last_error
 from .facts import JobFacts
 from .requests import find_prompts, quote_prompt
 
@@ -48,9 +59,15 @@ def list_repeats(
             if not is_reserved(call) and len(labels) < MAX_REPEATS:
                 label += f" ({_describe_undo(facts, call, replace=replace)})"
             labels[EFFECTS if call.startswith(EFFECTS) else call] = label
-    listed = list(labels.values())
-    if len(listed) > MAX_REPEATS:
-        listed[MAX_REPEATS:] = [_("and {count} more").format(count=format_number(len(listed) - MAX_REPEATS))]
+    unanswered = [call for call in _list_unanswered(facts, steps, kept) if call not in labels]
+    text = _(
+        "step {name} (it has no result but may have had an effect, and gets a new idempotency key; {undo})"
+    )
+    listed = _shorten(list(labels.values())) + _shorten(
+        [text.format(name=call, undo=_describe_undo(facts, call, replace=replace)) for call in unanswered]
+    )
+    if facts.job.state != "running" and get_last_error(facts.job).get("error") == "lease_expired":
+        listed.append(_("any step that was running when its worker died (it gets a new idempotency key)"))
     if facts.running_step:
         listed.append(
             _("step {name} (it is running, and will finish in the original too)").format(
@@ -60,6 +77,25 @@ def list_repeats(
     elif facts.job.state == "running":
         listed.append(_("any step that is running (it will finish in the original too)"))
     return listed
+
+
+def _shorten(labels: list[str]) -> list[str]:
+    more = len(labels[MAX_REPEATS:])
+    return (
+        [*labels[:MAX_REPEATS], _("and {count} more").format(count=format_number(more))] if more else labels
+    )
+
+
+def _list_unanswered(facts: JobFacts, steps: Sequence[Step], kept: Sequence[Step | NewStep]) -> list[str]:
+    """Return the calls without a result that the fork makes again, except the one that is running."""
+    # A finished step stands for those inside it, and the fork raises a kept failure without making its call.
+    covered = {step.name for step in steps} | {step.name.removeprefix(FAILED) for step in kept}
+    calls = list_unanswered(facts.job.errors if facts.job.state != "succeeded" else [], steps)
+    return [
+        call
+        for call, parents in calls.items()
+        if covered.isdisjoint((call, *parents)) and call != facts.running_step
+    ]
 
 
 def _describe_undo(facts: JobFacts, call: str, *, replace: bool) -> str:

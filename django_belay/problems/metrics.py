@@ -20,6 +20,7 @@ from django_belay.engine.worker.slots import share_slots
 from django_belay.failures import count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
+from django_belay.problems.gaps import KindGaps, find_gaps
 from django_belay.problems.rates import read_units_spent
 from django_belay.problems.unknown_kinds import count_unknown_kinds
 from django_belay.queues import QueueInfo
@@ -103,6 +104,7 @@ class Metrics:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
+        gaps: The aborted jobs whose compensations may have missed some work.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
         storage: Backend statistics from ``Storage.stats()``.
     """
@@ -117,6 +119,7 @@ class Metrics:
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
+    gaps: Sequence[KindGaps] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -143,6 +146,7 @@ def read_metrics() -> Metrics:
         elixir_queues=elixir_queues,
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
+        gaps=find_gaps(),
     )
 
 

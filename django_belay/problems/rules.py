@@ -22,6 +22,7 @@ from django_belay.parsing.cron import MAX_AGE
 from django_belay.problems.base import Level, Link, Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.rates import is_exhausted
+from django_belay.records.reserved import GAPS_SCOPE
 from django_belay.records.step_history import split_report
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
@@ -50,7 +51,18 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         metrics = read_metrics()
     except (BelayError, DatabaseError, InterfaceError) as error:
         return None, [describe_outage(error)]
-    rules = (_workers, _sweeper, _pruning, _failing, _diverged, _unknown_kinds, _queues, _schedules, _storage)
+    rules = (
+        _workers,
+        _sweeper,
+        _pruning,
+        _failing,
+        _diverged,
+        _gaps,
+        _unknown_kinds,
+        _queues,
+        _schedules,
+        _storage,
+    )
     problems = [problem for rule in rules for problem in rule(metrics)]
     return metrics, sorted(problems, key=lambda problem: problem.level != "error")
 
@@ -170,6 +182,36 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         last_failure = metrics.now if item.keeps_retrying else item.last_failure
         queue = min(item.queues) if len(item.queues) == 1 else None
         yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, last_failure)
+
+
+def _gaps(metrics: Metrics) -> Iterator[Problem]:
+    for item in metrics.gaps:
+        for job_id, state, stored in item.listed:
+            text = _(
+                "Job %(id)s (%(kind)s) needs attention. %(detail)s To end this warning, run: %(command)s"
+            )
+            # Only a failed job can be dismissed.
+            command = "belay_jobs dismiss" if state == "failed" else f"belay_signal clear '{GAPS_SCOPE}'"
+            message = text % {
+                "id": job_id,
+                "kind": _name(item.kind),
+                "detail": printable(split_report(stored)[1]),
+                "command": f"{command} {job_id}",
+            }
+            link = Link(_("View job"), "job_change", (str(job_id),))
+            yield Problem(f"diverged:{item.kind}:{job_id}", "warning", message, (link,))
+        if item.others:
+            text = ngettext(
+                "%(count)s more %(kind)s job needs attention.",
+                "%(count)s more %(kind)s jobs need attention.",
+                item.others,
+            )
+            message = text % {
+                "count": DisplayCount(item.others, has_more=item.has_more),
+                "kind": _name(item.kind),
+            }
+            link = Link(_("View jobs"), "job_changelist", query={"kind": item.kind})
+            yield Problem(f"diverged:{item.kind}:more", "warning", message, (link,))
 
 
 def _diverged(metrics: Metrics) -> Iterator[Problem]:

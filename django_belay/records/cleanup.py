@@ -92,6 +92,11 @@ class Cancellation(NamedTuple):
         return self.handled_step + _ABORT
 
 
+def is_abort_step(name: str) -> bool:
+    """Return whether a record is the ``abort_step`` of a cancellation."""
+    return name.startswith(CLEANUP) and name.endswith(_ABORT)
+
+
 def is_compensating(job: Job) -> bool:
     """Return whether a job is a cleanup job that runs compensations."""
     return job.kind.startswith(CLEANUP) and (job.unique_key or "").endswith(_ABORT)

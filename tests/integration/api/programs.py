@@ -79,8 +79,10 @@ def last_error(handle):
 
 
 def reported():
-    """Return the text of the problem about the job's kind, or an empty string."""
-    return "".join(problem.text for problem in find_problems() if problem.key == "diverged:programs.main")
+    """Return the text of the problems about the job's kind and its jobs, or an empty string."""
+    return "".join(
+        problem.text for problem in find_problems() if f"{problem.key}:".startswith("diverged:programs.main:")
+    )
 
 
 def cleanup_jobs():

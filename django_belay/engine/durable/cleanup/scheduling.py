@@ -10,8 +10,8 @@ from datetime import datetime
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, NewJob, Step
 from django_belay.contract.names import job_scope
+from django_belay.engine.durable.cleanup.gap_reports import replace_gaps
 from django_belay.engine.durable.cleanup.ownership import take_compensations
-from django_belay.engine.durable.history.divergences import save_divergences
 from django_belay.exceptions import JobNotFound
 from django_belay.records.cleanup import NEEDED, REPLACED, STARTED, Cancellation, build_cleanup_job
 from django_belay.records.compensation_gaps import describe_gaps
@@ -46,8 +46,8 @@ def enqueue_cleanups(
     if job.state == "cancelled" and NEEDED in records:
         ensure(row, abort.handled_step, has_work=STARTED in records or not is_replaced)
     if DECLARED in records:
-        if abort.abort_step not in records and (gaps := describe_gaps(job, steps)):
-            save_divergences(storage, job, job.kind, gaps, now)
+        if abort.abort_step not in records:
+            replace_gaps(storage, job, describe_gaps(job, steps), now)
         if is_replaced:  # It cannot be retried, so its fork need not wait for a cleanup job to take over.
             calls = take_compensations(storage, job.id, now)
             storage.put_signal(job_scope(job.id), STOPPED, None, now=now)

@@ -81,12 +81,16 @@ class Divergences:
 
 def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str], now: datetime) -> None:
     """Store and log the divergences of a job that it does not have yet. Start any other report with ``WARNING``."""
-    stored = _read_stored(storage, job.id)
+    stored = read_reports(storage, job.id)
     new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
     if new:
         storage.write_signal(DIVERGED_SCOPE, kind, {"job": job.id, "text": (stored + new)[0]}, now=now)
         storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
-    for text in new:
+    log_reports(job, new)
+
+
+def log_reports(job: Job, reports: Sequence[str]) -> None:
+    for text in reports:
         is_warning, detail = split_report(text)
         message = (
             "Job %s (%s) needs attention. %s"
@@ -98,9 +102,9 @@ def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str]
 
 def list_stored_divergences(storage: Storage, job_id: int) -> list[str]:
     """Return the divergences of a job's runs, without their warnings."""
-    return [text for text in _read_stored(storage, job_id) if not text.startswith(WARNING)]
+    return [text for text in read_reports(storage, job_id) if not text.startswith(WARNING)]
 
 
-def _read_stored(storage: Storage, job_id: int) -> list[str]:
+def read_reports(storage: Storage, job_id: int) -> list[str]:
     signal = storage.find_signal([job_scope(job_id)], DIVERGED)
     return read_divergences(signal and signal.payload)
