@@ -15,16 +15,16 @@ from django_belay.records import cancel_requests, resumption
 from django_belay.records.cleanup import COMPENSATING, NEEDED, NOT_RESUMABLE
 from django_belay.records.compensations import DECLARED
 from django_belay.records.lines import must_rejoin
-from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
+from django_belay.storage.postgres.erasure import erase
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.pins import Pin, PinMixin
 from django_belay.storage.postgres.read import list_links
 from django_belay.storage.postgres.rows import from_row, json_text
-from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
+from django_belay.storage.postgres.session import Rows, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 from django_belay.storage.postgres.waits import read_waits
 
@@ -37,7 +37,7 @@ MAX_TREE_SCANS = 20
 class ControlMixin(PinMixin, LineMixin, ControlStorage):
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         if isinstance(action, Erase):
-            return [_erase(self.session, pk) for pk in job_ids]
+            return [_to_result(pk, atomically(self.session, partial(erase, pk))) for pk in job_ids]
         if isinstance(action, Dismiss):
             return [result for chunk in chunks(job_ids, CHUNK_SIZE) for result in self._dismiss(chunk)]
         if isinstance(action, Update):
@@ -252,12 +252,6 @@ def _get_result(applied: TransitionResult, job_id: int) -> Controlled:
         return Controlled(job_id=job_id, state=change.state)
     row = applied.rows.get(job_id)
     return Controlled.missing(job_id) if row is None else Controlled.refused(job_id, row.state)
-
-
-def _erase(session: Session, job_id: int) -> Controlled:
-    deleted, emptied = select(Place.SCOPE, Trait.ERASE_ROW), select(Place.SCOPE, Trait.ERASE_PAYLOAD)
-    params = {"job_id": job_id, "deleted": list(deleted), "emptied": list(emptied)}
-    return _to_result(job_id, session.run("erase_payload", params))
 
 
 def _to_result(job_id: int, rows: Rows) -> Controlled:

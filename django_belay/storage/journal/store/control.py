@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any
 
 from django_belay.contract import names
 from django_belay.contract.actions import (
@@ -20,18 +19,13 @@ from django_belay.contract.actions import (
     Transition,
     Update,
 )
-from django_belay.contract.error_entry import MARKS, mark_dismissed
+from django_belay.contract.error_entry import mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records import cancel_requests, resumption
-from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
-from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import (
-    ERASED_MARKER,
-    FIRST_KEY,
     FORCED_TIMEOUT,
-    PREVIOUS_KEY,
     RESCHEDULED,
     RETRY,
     RETRYING_SCOPE,
@@ -41,9 +35,10 @@ from django_belay.storage.base.control import Controlled
 from django_belay.storage.journal.legacy.actions import ReleasedActions
 
 from . import transitions
-from .inboxes import erase_messages, list_links
+from .erasure import erase
+from .inboxes import list_links
 from .operations import Operations
-from .row import Row, check_numbers, row_to_job, unpack
+from .row import Row, check_numbers, row_to_job
 from .signals import delete_signal
 from .steps import to_run_status, to_step
 from .transaction import Transaction
@@ -98,8 +93,7 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
                 transitions.write_signal(txn, *signal)
             results[job_id] = Controlled(job_id=job_id, state="running", requested=True)
         elif isinstance(action, Erase):
-            for link_id in links:
-                _erase(txn, txn.get(link_id))
+            erase(txn, links)
             results[job_id] = Controlled(job_id=job_id, state=row["state"])
         elif isinstance(action, Dismiss):
             txn.edit(row)["errors"] = mark_dismissed(row["errors"])
@@ -217,33 +211,3 @@ def _set_budget(txn: Transaction, action: Retry, result: Controlled) -> Controll
     for child in stopped:
         _transition(txn, child, action)
     return Controlled(job_id=row["id"], state=updated["state"])
-
-
-def _erase(txn: Transaction, row: Row) -> None:
-    """Erase a finished job's application data, keeping its structure, counters and timestamps."""
-    erase_messages(txn, row)
-    job_id, updated = row["id"], txn.edit(row)
-    updated["input"] = dict(ERASED)
-    meta = row["meta"] if isinstance(row["meta"], dict) else {}
-    updated["meta"] = {**ERASED, **{key: meta[key] for key in (FIRST_KEY, PREVIOUS_KEY) if key in meta}}
-    if unpack(row["result"]) not in (None, CONTINUED):
-        updated["result"] = ERASED_TEXT
-    updated["errors"] = (
-        [_erase_error(entry) for entry in row["errors"]] if isinstance(row["errors"], list) else []
-    )
-    for key, step in txn.memory.list_steps(job_id):
-        if step["value"] is not None:
-            txn.put("steps", key, {**step, "value": ERASED_TEXT})
-    state = txn.memory.state
-    for key, event in state.events.find_rows(job_id):
-        txn.put("events", key, {**event, "payload": dict(ERASED)})
-    for key in state.signals.list_keys(names.job_scope(job_id)):
-        txn.drop("signals", key)
-
-
-def _erase_error(entry: Any) -> dict[str, Any]:
-    entry = entry if isinstance(entry, dict) else {}
-    erased = {"error": ERASED_MARKER, **{mark: True for mark in MARKS if entry.get(mark) is True}}
-    attempt = entry.get("attempt")
-    is_number = isinstance(attempt, int | float) and not isinstance(attempt, bool)
-    return {**erased, "attempt": attempt} if is_number else erased

@@ -1,0 +1,86 @@
+"""Erase a job's data, and the copies of its error in its ancestors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from django_belay.contract import names
+from django_belay.contract.error_entry import MARKS
+from django_belay.contract.job import Job
+from django_belay.records.copied_errors import SIGNALS, Data, list_changes
+from django_belay.records.erasure import ERASED, ERASED_TEXT
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import ERASED_MARKER, FIRST_KEY, PREVIOUS_KEY
+
+from .inboxes import erase_messages
+from .row import Row, pack, row_to_job, unpack
+from .transaction import Transaction
+
+# The table and the column of each place that is not in a job's row.
+_COLUMNS = {"step": ("steps", "value"), "event": ("events", "payload"), "signal": ("signals", "payload")}
+
+
+def erase(txn: Transaction, link_ids: Sequence[int]) -> None:
+    """Erase the links of a finished job."""
+    links = [row_to_job(txn.get(pk)) for pk in link_ids]
+    ancestors = _list_ancestors(txn, links[-1]) if any(link.errors for link in links) else []
+    for job_id, (place, key, value) in list_changes(links, ancestors, partial(_read_data, txn)):
+        stored = pack(value) if isinstance(value, bytes) else value
+        if place in _COLUMNS:
+            table, column = _COLUMNS[place]
+            txn.put(table, key, {**(txn.table_row(table, key) or {}), column: stored})
+        else:
+            txn.edit(txn.get(job_id))[place] = stored  # type: ignore[literal-required]
+    for pk in link_ids:
+        _erase_link(txn, txn.get(pk))
+
+
+def _list_ancestors(txn: Transaction, job: Job) -> list[Job]:
+    found: dict[int, Job] = {}
+    while job.parent_id and job.parent_id not in found and (row := txn.find(job.parent_id)):
+        job = found[row["id"]] = row_to_job(row)
+    return list(found.values())
+
+
+def _read_data(txn: Transaction, job_id: int) -> Iterator[Data]:
+    state = txn.memory.state
+    for key, step in txn.memory.list_steps(job_id):
+        yield Data("step", key, unpack(step["value"]))
+    for key, event in state.events.find_rows(job_id):
+        yield Data("event", key, event["payload"])
+    for key in state.signals.list_keys(names.job_scope(job_id)):
+        signal = txn.table_row("signals", key)
+        if signal and signal["name"] in SIGNALS:
+            yield Data("signal", key, signal["payload"])
+
+
+def _erase_link(txn: Transaction, row: Row) -> None:
+    """Erase a finished job's application data, keeping its structure, counters and timestamps."""
+    erase_messages(txn, row)
+    job_id, updated = row["id"], txn.edit(row)
+    updated["input"] = dict(ERASED)
+    meta = row["meta"] if isinstance(row["meta"], dict) else {}
+    updated["meta"] = {**ERASED, **{key: meta[key] for key in (FIRST_KEY, PREVIOUS_KEY) if key in meta}}
+    if unpack(row["result"]) not in (None, CONTINUED):
+        updated["result"] = ERASED_TEXT
+    updated["errors"] = (
+        [_erase_error(entry) for entry in row["errors"]] if isinstance(row["errors"], list) else []
+    )
+    for key, step in txn.memory.list_steps(job_id):
+        if step["value"] is not None:
+            txn.put("steps", key, {**step, "value": ERASED_TEXT})
+    state = txn.memory.state
+    for key, event in state.events.find_rows(job_id):
+        txn.put("events", key, {**event, "payload": dict(ERASED)})
+    for key in state.signals.list_keys(names.job_scope(job_id)):
+        txn.drop("signals", key)
+
+
+def _erase_error(entry: Any) -> dict[str, Any]:
+    entry = entry if isinstance(entry, dict) else {}
+    erased = {"error": ERASED_MARKER, **{mark: True for mark in MARKS if entry.get(mark) is True}}
+    attempt = entry.get("attempt")
+    is_number = isinstance(attempt, int | float) and not isinstance(attempt, bool)
+    return {**erased, "attempt": attempt} if is_number else erased

@@ -1,0 +1,36 @@
+"""Erase a job's data, and the copies of its error in its ancestors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from django_belay.contract.job import Job
+from django_belay.records.copied_errors import SIGNALS, Data, list_changes
+from django_belay.records.reserved import Place, Trait, select
+from django_belay.storage.postgres.rows import json_text
+from django_belay.storage.postgres.session import Rows, Transaction
+
+
+def erase(job_id: int, transaction: Transaction) -> Rows:
+    """Return the job's states before and after, of which the second is null unless it was erased."""
+    rows = transaction.run("lock_lineage", {"job_id": job_id})
+    links = [Job(*row) for is_link, *row in rows if is_link]
+    ancestors = [Job(*row) for is_link, *row in rows if not is_link]
+    deleted, emptied = select(Place.SCOPE, Trait.ERASE_ROW), select(Place.SCOPE, Trait.ERASE_PAYLOAD)
+    states = transaction.run(
+        "erase_payload", {"job_id": job_id, "deleted": list(deleted), "emptied": list(emptied)}
+    )
+    if ancestors and states and states[0][1] is not None:
+        read = partial(_read_data, transaction, [link.id for link in links])
+        for ancestor_id, (place, key, value) in list_changes(links, ancestors, read):
+            data, text = (value, None) if isinstance(value, bytes) else (None, json_text(value))
+            params = {"job_id": ancestor_id, "place": place, "key": key, "data": data, "json": text}
+            transaction.send("replace_job_data", params)
+    return states
+
+
+def _read_data(transaction: Transaction, child_ids: list[int], job_id: int) -> Iterator[Data]:
+    params = {"job_id": job_id, "child_ids": child_ids, "signals": list(SIGNALS)}
+    for place, key, data, payload in transaction.run("find_job_data", params):
+        yield Data(place, key, payload if data is None else bytes(data))

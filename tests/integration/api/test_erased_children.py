@@ -1,0 +1,125 @@
+"""Erasing a child job removes its error from its ancestors, without changing what an unfinished one replays."""
+
+import logging
+from contextlib import suppress
+
+import pytest
+
+from django_belay import client, job, step
+from django_belay.db import storage_for_client
+from django_belay.exceptions import ChildrenFailed, JobFailed
+from django_belay.testing import override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import do, done, finish, last_error, start
+
+clock = programs.clock
+pytestmark = pytest.mark.needs_owner
+logger = logging.getLogger("shop.jobs")
+
+
+@job(kind="erased.greet", max_attempts=1)
+def greet(ctx, name: str):
+    if name.startswith("cancel"):
+        ctx.cancel(f"{name} has left.")
+    raise ValueError(f"No mailbox for {name}.")
+
+
+@job(kind="erased.middle", max_attempts=1)
+def middle(ctx, name: str):
+    ctx.call(greet, name)
+
+
+def fails(ctx, name):
+    ctx.map_children("greet", greet, [{"name": name}])
+
+
+def wraps(ctx, name):
+    try:
+        ctx.call(greet, name)
+    except Exception as error:
+        raise RuntimeError(f"Could not greet: {error!r}") from error
+
+
+def carries_on(ctx, name):
+    try:
+        step(max_attempts=2)(lambda: fails(ctx, name))()
+    except ChildrenFailed as error:
+        logger.warning("Skipped: %s", error, exc_info=True)
+        ctx.emit({"skipped": str(error)})
+        ctx.publish(str(error))
+        return do(str(error))
+
+
+def has_a_grandchild(ctx, name):
+    with suppress(JobFailed):
+        step(lambda: ctx.call(middle, name))()
+    do("rest")
+
+
+def read_all(job_id):
+    storage = storage_for_client().storage
+    row = storage.get_job(job_id)
+    steps, signals = storage.get_steps(job_id), storage.list_signals(f"job:{job_id}")
+    return repr([row.errors, row.result, steps, signals, list(client.get(job_id).events())])
+
+
+def get_child(name):
+    [child] = [one for one in client.list_jobs(kind="erased.greet") if one.job.input == {"name": name}]
+    return child
+
+
+@pytest.mark.parametrize("name", ["Ada Byron", 'cancel "Ada Byron"', "é'\n" * 900 + "Ada Byron"], ids=len)
+@pytest.mark.parametrize("function", [fails, wraps, carries_on, has_a_grandchild])
+@override_belay(JOB_LOGS=True)
+def test_error_is_removed_wherever_it_was_copied(function, name):
+    parent = start(lambda ctx: function(ctx, name), max_attempts=1)
+    finish(parent)
+    child, text = get_child(name), "has left" if name.startswith("cancel") else "No mailbox"
+    ids = {parent.id, child.job.parent_id}
+    assert all(text in read_all(pk) for pk in ids)
+    child.erase_payload()
+    for data in map(read_all, ids):
+        assert (text in data, "Byron" in data, "é'" in data, "$erased" in data) == (False, False, False, True)
+
+
+def test_errors_of_other_children_stay():
+    parent = start(lambda ctx: ctx.map_children("greet", greet, [{"name": "Ada B"}, {"name": "Bob C"}]))
+    child = get_child("Ada B")
+    for _ in range(2):
+        child.erase_payload()
+        assert f"Job {child.id} (erased.greet) failed on attempt 1 of 1: $erased; " in last_error(parent)
+        assert "No mailbox for Bob C" in last_error(parent)
+
+
+def test_shortened_traceback_does_not_keep_the_end_of_a_message():
+    names = [f"{letter * 1500} {letter}@example.org" for letter in "abcd"]
+    parent = start(lambda ctx: ctx.map_children("greet", greet, [{"name": name} for name in names]))
+    assert "d@example.org" in read_all(parent.id)
+    get_child(names[-1]).erase_payload()
+    assert "d@example.org" not in read_all(parent.id)
+
+
+def test_unfinished_parent_replays_the_message_that_it_caught(caplog):
+    parent = start(lambda ctx: [carries_on(ctx, "Ada B"), ctx.wait_signal("go")])
+    child = get_child("Ada B")
+    while parent.refresh().state != "awaiting":
+        programs.drain(with_scheduled=True, limit=1)
+    child.erase_payload()
+    assert f"Erase job {child.id} again" in caplog.text
+    assert (finish(parent), parent.job.errors, len(done)) == ("succeeded", [], 1)
+    child.erase_payload()
+    assert "Ada B" not in read_all(parent.id)
+
+
+def test_retried_parent_reads_its_erased_records():
+    def main(ctx):
+        try:
+            step(fails)(ctx, "Ada B")
+        except ChildrenFailed as error:
+            done.append((str(error.failures[0]).rpartition(": ")[2], error.failures[0].errors[-1]["error"]))
+        do("rest", flaky=True)
+
+    parent = start(main, max_attempts=1)
+    get_child("Ada B").erase_payload()
+    parent.retry()
+    assert (finish(parent), done[-2:]) == ("succeeded", [("$erased", "$erased"), "rest"])
