@@ -118,6 +118,9 @@ FILES = {
 
         def release(item, reference):
             request(f"release {item}")
+
+        def mail_itinerary(reference):
+            raise ConnectionRefusedError
     """,
     "shop/payments.py": """
         from shop.service import listed, request

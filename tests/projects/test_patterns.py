@@ -35,7 +35,7 @@ def test_saga_compensates_after_a_failure(site):
     site.wait_for("release flight")
     assert site.requests() == [
         *["reserve flight", "reserve hotel", "reserve opera"],
-        *["release opera", "release hotel", "release hotel", "release flight"],
+        *["release hotel", "release hotel", "release flight"],
     ]
     assert "SoldOut" in site(f"get_job({trip}).job.errors[-1]['type']")
 
@@ -71,7 +71,7 @@ def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
     site.hold()
     site.wait_for("release flight")
     site.wait_until_idle()
-    assert site.requests("release") == ["release opera", "release hotel", "release flight"]
+    assert site.requests("release") == ["release hotel", "release flight"]
 
 
 def test_saga_compensates_only_without_a_confirmation(site):
@@ -80,6 +80,9 @@ def test_saga_compensates_only_without_a_confirmation(site):
     site.wait_until_idle()
     site(f"get_job({confirmed}).signal('confirmed')")
     site.wait_for_state(confirmed, "succeeded")
+    site.wait_until_idle()
+    errors = site("client.list_jobs(kind='trips.send_itinerary')[0].job.errors")
+    assert errors[0]["type"] == "ConnectionRefusedError"
     site.advance(days=1)
     site.wait_for_state(abandoned, "failed")
     site.wait_for("release ferry")
