@@ -251,13 +251,20 @@ async def _await_in(sequence: CallSequence, function: Callable[[], Any]) -> Any:
 
 
 def current_step() -> StepInfo:
-    """Return the innermost running ``@step`` call. Raise ``ConfigurationError`` if there is none."""
+    """Return the innermost running ``@step`` call. Raise ``ConfigurationError`` if there is none.
+
+    In a job, the call's idempotency key is recorded before it is returned, which takes one write.
+    """
+    running = require_step()
+    return StepInfo(name=running.name, attempt=running.attempt, idempotency_key=running.get_key())
+
+
+def require_step() -> RunningStep:
+    """Like ``current_step()``, for callers that don't need the key."""
     sequence = current_sequence.get()
     if sequence is None or sequence.step is None:
         raise ConfigurationError("current_step() must be called from a @step function.")
-    return StepInfo(
-        name=sequence.step.name, attempt=sequence.step.attempt, idempotency_key=sequence.step.get_key()
-    )
+    return sequence.step
 
 
 def current_context() -> JobContext:

@@ -102,7 +102,7 @@ current_run: ContextVar[Run | None] = ContextVar("belay_run", default=None)
 def active_run() -> Run | None:
     """Return the unfinished run that the calling code belongs to, if any."""
     run = current_run.get()
-    return None if run is None or run.has_ended or run._is_forked() else run
+    return run if run is not None and run.is_active else None
 
 
 def expect_result() -> None:
@@ -224,6 +224,11 @@ class Run:
         self.cancel_reason: str = CANCEL_REQUESTED
         self.cancel_stage = CancelStage.NONE
         self.on_cancel_stage: Callable[[CancelStage], None] | None = None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the job's code is still running, and the caller is not a process that it has forked."""
+        return not (self.has_ended or self._is_forked())
 
     @property
     def is_interrupted(self) -> bool:

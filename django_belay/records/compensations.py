@@ -10,6 +10,8 @@ back. An attempt with other arguments writes another version.
 
 So does each attempt of a step with ``no_effect_on``. If it raises one of those errors, and no earlier attempt may have had
 an effect, it adds a version that says ``Unfinished.IGNORE``. A crash before that write errs toward the undo.
+
+If a deployment moves an unfinished call, the declaration under its new name replaces the old one.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from typing import Final
 
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
+from django_belay.records.call_keys import iter_superseded
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.records.reserved import ABORT, SPAWN, UNDO
 from django_belay.records.step_history import find_marked_step, read_value
@@ -160,8 +163,16 @@ def list_declarations(steps: Iterable[Step]) -> dict[str, tuple[Step, bool]]:
 
 def list_standing(steps: Iterable[Step]) -> list[Step]:
     """Return the declarations that were neither withdrawn nor discarded, newest first."""
+    steps = list(steps)
     # If a deployment has renamed an undo between two attempts of its step, only the later name counts.
     latest = {find_undone_step(call) or call: entry for call, entry in list_declarations(steps).items()}
+    recorded = get_recorded(steps)
+    # That a call had no effect under its new name says nothing of its attempts under the old one.
+    calls = {
+        call for call, (step, _) in latest.items() if find_unfinished(step, recorded) != Unfinished.IGNORE
+    }
+    for call in iter_superseded(steps, calls, recorded):
+        del latest[call]
     return [step for step, is_withdrawn in reversed(latest.values()) if not is_withdrawn]
 
 

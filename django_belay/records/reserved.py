@@ -110,6 +110,13 @@ FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced r
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
 SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)
+#: Its prefix makes workers of earlier releases hide it, ignore it in a replay and omit it from a fork.
+CALL_KEY = _step(
+    "$sharing:key:<call>:<n>",
+    "The idempotency key that a `@step` call is about to use.",
+    _HIDDEN,
+    _NOT_FORKED,
+)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 THROTTLED = _step(

@@ -30,6 +30,7 @@ from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.argument_checks import LostChange
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.new_instances import Followed
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
@@ -156,10 +157,17 @@ class Calls:
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
+        self._keys: list[Keys] = []
 
     @property
     def history(self) -> History:
         return self.steps.history
+
+    @property
+    def keys(self) -> Keys:
+        if not self._keys:  # If threads race to create it, they all use the first.
+            self._keys.append(Keys(self.steps))
+        return self._keys[0]
 
     @property
     def sequence(self) -> CallSequence:
@@ -547,5 +555,5 @@ class Calls:
             recorded = self.steps.find(step)
             if recorded:
                 return bool(read_value(recorded))
-            is_new = not any(self.history.unused(parent))
+            is_new = not (any(self.history.unused(parent)) or self.keys.has_unreached(parent))
             return bool(unwrap(self.steps.record(step, Header(parents=parents).wrap(is_new))))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Hashable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -37,7 +37,7 @@ class StepInfo:
 
 @dataclass(slots=True)
 class RunningStep:
-    """The source of a ``StepInfo``. Most steps never need their key, so it is computed on request."""
+    """The source of a ``StepInfo``. Most steps never need their key, so it is chosen and stored on request."""
 
     name: str
     attempt: int
@@ -62,7 +62,7 @@ class CallSequence:
         submitted_at: The monotonic time at which the sequence's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
         bypassed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
-        counts: The number of other calls so far, by name.
+        counts: The number of other calls so far, by name, and of equal ``@step`` calls.
         tasks: The paths of the tasks that the sequence has created.
         handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
         is_legacy: Whether the run's history was started under version 1 of the rules.
@@ -83,7 +83,7 @@ class CallSequence:
     submitted_at: float | None = None
     steps: int = 0
     bypassed: tuple[int, ...] = ()
-    counts: dict[str, int] = field(default_factory=dict)
+    counts: dict[Hashable, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
     numbers_tasks: bool = True
     handles_cancel: bool = field(init=False)
@@ -120,7 +120,7 @@ class CallSequence:
         """The position of the next ``@step`` call."""
         return f"{self.path}#{self.steps + 1}"
 
-    def count(self, name: str) -> int:
+    def count(self, name: Hashable) -> int:
         """Count a call and return its number, starting at 1."""
         number = self.counts[name] = self.counts.get(name, 0) + 1
         return number

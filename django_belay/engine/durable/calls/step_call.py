@@ -22,6 +22,7 @@ from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
 
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
@@ -32,6 +33,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import (
     argument_checks,
     forced,
+    keys,
     path_checks,
     step_retries,
 )
@@ -62,6 +64,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch, StepTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
+from django_belay.records.call_keys import KeyClaim
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
@@ -98,6 +101,11 @@ class StepDefinition:
     @cached_property
     def codec(self) -> TypeCodec:
         return return_codec(self.function)
+
+    @cached_property
+    def identifier(self) -> tuple[str, ...]:
+        """What stays the same if a local function is defined again."""
+        return self.function.__module__, self.function.__qualname__, self.name
 
 
 class _BackOff(Interrupt):
@@ -145,6 +153,10 @@ class StepCall:
             number = forced.number_step(history, outer, definition.name, arguments)
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
+            self._arguments = arguments
+            self._occurrence = outer.count((definition.name, frozenset(arguments.items())))
+        if history.loaded and calls.keys.has_unfinished:
+            calls.keys.note_call(name, outer, self._digest)
         holders = objects
         if definition.ignored:
             holders = objects | select_instances(attempt, map(values.get, sorted(definition.ignored)))
@@ -191,6 +203,14 @@ class StepCall:
     @cached_property
     def _policy(self) -> step_retries.RetryPolicy:
         return step_retries.RetryPolicy(self._attempt, self._definition.retries, self._definition.given)
+
+    @cached_property
+    def _digest(self) -> str:
+        return fingerprint([self._definition.name, self._arguments, self._occurrence])
+
+    @cached_property
+    def _claim(self) -> KeyClaim:
+        return self._calls.keys.claim(self._name, self._outer.path, self._digest)
 
     def run(self, function: Callable[[], Any]) -> Any:
         with self._calls.durable():
@@ -241,6 +261,8 @@ class StepCall:
                     self._throttle.wait()
                 if self._definition.undo:
                     self._declare_undo()
+                if keys.asks_on_loop.get(self._definition.identifier):
+                    self._store_claim()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
@@ -312,7 +334,11 @@ class StepCall:
                     await self._throttle.wait_async()
                 if self._definition.undo:
                     await call(self._declare_undo)
-                return self._decode(await self._attempt.perform_async(self._spec, body))
+                if keys.asks_on_loop.get(self._definition.identifier, True) and self._must_store_claim():
+                    await call(self._store_claim)
+                value = await self._attempt.perform_async(self._spec, body)
+                keys.asks_on_loop.setdefault(self._definition.identifier, False)
+                return self._decode(value)
         except Exception as error:
             await call(partial(self._retry, error))
             raise
@@ -320,7 +346,10 @@ class StepCall:
             self._nested_errors.clear()
 
     def _declare_undo(self) -> None:
-        self._first_declaration = undo.declare(self._attempt, self._definition, self._header, self._values)
+        self._first_declaration = undo.declare(
+            self._attempt, self._definition, self._header, self._values, self._claim
+        )
+        self._store_claim()  # Unless the declaration has it.
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
@@ -393,7 +422,7 @@ class StepCall:
         step = RunningStep(
             self._name,
             self._attempt_number,
-            self._make_idempotency_key,
+            self._get_key,
             self._nested_errors,
             self._definition.retries,
         )
@@ -402,10 +431,25 @@ class StepCall:
             outer=self._outer, path=self._name, parents=header.parents, step=step, header=header
         )
 
-    def _make_idempotency_key(self) -> str:
-        job = self._attempt.job
-        # The insertion time distinguishes databases that share an account with a service.
-        return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
+    def _get_key(self) -> str:
+        """Return the call's idempotency key, once a later run is sure to find it."""
+        if find_running_loop() is None:
+            self._store_claim()
+        else:
+            keys.asks_on_loop[self._definition.identifier] = True
+            if self._must_store_claim():  # It was not expected to ask, so this blocks once in each process.
+                keys.call_off_loop(self._store_claim, self._attempt.services.hooks)
+        self._calls.keys.warn_if_lost(self._claim)
+        return keys.format_key(self._attempt.job, self._claim.slot)
+
+    def _must_store_claim(self) -> bool:
+        is_running = self._run.is_active and not self._has_returned
+        return is_running and not self._calls.keys.is_stored(self._claim)
+
+    def _store_claim(self) -> None:
+        if self._must_store_claim():
+            with self._run.uninterrupted():
+                self._calls.keys.store(self._claim, self._outer.parents)
 
     def _check_history(self) -> None:
         """Stop the job if an earlier run made another call at this position, and report lesser differences."""

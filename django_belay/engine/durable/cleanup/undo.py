@@ -13,6 +13,7 @@ from django_belay.engine.durable.cleanup import compensations, known_steps, stor
 from django_belay.engine.durable.cleanup.compensations import RESULT
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
+from django_belay.records.call_keys import CLAIM_KEY, KeyClaim, read_claim
 from django_belay.records.compensations import (
     SAME_KEY,
     Unfinished,
@@ -57,7 +58,11 @@ def check_options(definition: StepDefinition, *, where: str) -> None:
 
 
 def declare(
-    attempt: Attempt, definition: StepDefinition, header: Header, arguments: Mapping[str, Any]
+    attempt: Attempt,
+    definition: StepDefinition,
+    header: Header,
+    arguments: Mapping[str, Any],
+    claim: KeyClaim,
 ) -> Step | None:
     """Store the undo of a call that is about to run, unless an earlier attempt has. This blocks.
 
@@ -96,6 +101,7 @@ def declare(
                 "arguments": compensations.encrypt(attempt, input, data),
                 "undoes": definition.name,
                 "unfinished": _get_policy(definition).value,
+                CLAIM_KEY: list(claim),
             }
             if earlier and (is_first or (is_equal and not has_other_arguments(earlier))):
                 value[SAME_KEY] = True
@@ -103,6 +109,8 @@ def declare(
             compensations.write(attempt, version, value, header.parents)
             # An attempt that has lost its lease may have taken this version, to say that it had no effect.
             declaration = steps.history.steps[version]
+            if read_claim(declaration) == claim:
+                attempt.calls.keys.note_stored(claim)
             if not _had_no_effect(declaration, definition):
                 return declaration if is_first else None
 

@@ -20,7 +20,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
 from django_belay.records.cleanup import REPLACED
 from django_belay.records.shared_budget import get_ancestors
-from django_belay.records.step_history import Header, find_foreign_step, read_header
+from django_belay.records.step_history import Header, find_foreign_step, read_header, unwrap
 from django_belay.storage.base import NewStep, StepWritten, Storage
 
 T = TypeVar("T")
@@ -103,6 +103,16 @@ class StepRecords:
         self._snooze_if_foreign([self.history.steps[name]])
         self._raise_if_stopped(written.status)
         return envelope.decode(written.value)
+
+    def record_in_step(self, name: str, header: Header, value: Any) -> Any:
+        """Like ``record()``, but leave a cancellation or an exceeded budget to the end of the running step."""
+        step = NewStep(name=name, value=envelope.encode(header.wrap(value)))
+        with self.write_lock:
+            written = self._write(step)
+            if not written.status.is_held_by(self._run.lease):
+                raise LeaseLost
+            self._remember(step, written.value)
+        return unwrap(envelope.decode(written.value))
 
     def remember(self, name: str, value: bytes) -> None:
         """Cache a step that another storage operation has recorded."""

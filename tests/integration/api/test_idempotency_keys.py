@@ -1,0 +1,355 @@
+"""An unfinished call keeps its idempotency key when a deployment moves it, and two calls never share one."""
+
+import asyncio
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+from django_belay import client, current_step, patched, step
+from django_belay.engine.durable.calls import keys
+from django_belay.exceptions import Cancel, Fail
+from django_belay.records.reserved import CALL_KEY
+from django_belay.testing import drain
+from tests.integration.api import programs
+from tests.integration.api.programs import ado, deploy, do, done, finish, reported, start
+
+clock = programs.clock
+pytestmark = pytest.mark.needs_owner
+
+#: The order and the key of each request, and the numbers of the requests that get no answer.
+requests, unanswered = [], set()
+
+
+@pytest.fixture(autouse=True)
+def service(monkeypatch):
+    requests.clear()
+    unanswered.clear()
+    unanswered.add(1)
+    monkeypatch.setattr(keys, "asks_on_loop", {})
+
+
+def send(order):
+    requests.append((order, current_step().idempotency_key))
+    if len(requests) in unanswered:
+        raise TimeoutError
+
+
+def sent():
+    """Return the requests, with their keys numbered in order of first use."""
+    numbers = {}
+    return [f"{order}{numbers.setdefault(key, len(numbers) + 1)}" for order, key in requests]
+
+
+def claims(handle):
+    return [one.name.removeprefix(CALL_KEY) for one in client.get_steps(handle.id) if CALL_KEY in one.name]
+
+
+def rerun(clock, function):
+    deploy(function, max_attempts=5)
+    clock.advance(2)
+    drain()
+
+
+@step
+def charge(order, note=None):
+    send(order)
+
+
+@step
+async def acharge(order):
+    send(order)
+
+
+@step(atomic=True)
+def charge_atomically(order):
+    Group.objects.create(name=order)
+    send(order)
+
+
+def charge_in_block(order):
+    with transaction.atomic():
+        Group.objects.create(name=order)
+        charge(order)
+
+
+@step
+def charge_in_loop(order):
+    async def call():
+        send(order)
+
+    async_to_sync(call)()
+
+
+@step
+def refund(order, result):
+    done.append(f"refund {order} {result}")
+
+
+@step(undo=refund, undo_unfinished=True)
+def pay(order):
+    send(order)
+    return "paid"
+
+
+@step(undo=refund, undo_unfinished=True)
+async def apay(order):
+    send(order)
+    return "paid"
+
+
+@step(undo=refund)
+def book(order):
+    programs.fail_once()
+    return "booked"
+
+
+@step(undo=refund, undo_unfinished=True, no_effect_on=PermissionError)
+def decline(order):
+    send(order)
+    raise PermissionError
+
+
+@step
+def checkout(order):
+    charge(order)
+
+
+@pytest.mark.parametrize("call", [charge, charge_atomically, charge_in_block, charge_in_loop, pay])
+def test_unguarded_addition(call):
+    handle = start(lambda: call("a"))
+    deploy(lambda: [do("screen"), call("a")])
+    assert (finish(handle), sent(), done, reported()) == ("succeeded", ["a1", "a1"], ["screen"], "")
+
+
+def test_unguarded_addition_to_an_async_job(monkeypatch):
+    async def old():
+        await acharge("a")
+
+    async def new():
+        await ado("screen")
+        await acharge("a")
+
+    monkeypatch.setattr(keys, "call_off_loop", lambda *_: pytest.fail("The event loop was blocked."))
+    handle = start(old)
+    deploy(new)
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
+
+
+@pytest.mark.parametrize("call", [charge, pay])
+@pytest.mark.parametrize("change", ["step", "same step", "argument"])
+def test_guard_is_false_for_a_job_that_has_begun_the_next_call(call, change):
+    def new():
+        if change == "argument":
+            call("b" if patched("change") else "a")
+        else:
+            if patched("change"):
+                (do if change == "step" else call)("b")
+            call("a")
+        return patched("later")
+
+    handle = start(lambda: call("a"))
+    deploy(new)
+    assert (finish(handle), sent(), done, handle.result()) == ("succeeded", ["a1", "a1"], [], True)
+
+
+def test_guard_is_true_after_a_moved_call():
+    handle = start(lambda: charge("a"))
+    deploy(lambda: [do("screen"), charge("a"), patched("later")][-1])
+    assert (finish(handle), handle.result()) == ("succeeded", True)
+
+
+def test_rollback_after_a_guarded_removal():
+    handle = start(lambda: [patched("drop") or do("screen"), charge("a")])
+    deploy(lambda: [do("screen"), charge("a")])
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
+
+
+def test_call_moves_into_a_step():
+    handle = start(lambda: charge("a"))
+    deploy(lambda: checkout("a"))
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
+
+
+def test_call_moves_inside_a_step():
+    def checkout_with(*screens):
+        return step(name="checkout")(lambda: [*map(do, screens), charge("a")])
+
+    handle = start(lambda: checkout_with()())
+    deploy(lambda: checkout_with("screen")())
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
+
+
+def test_call_moves_in_a_thread():
+    def job(*screens):
+        def work():
+            return [*map(do, screens), charge("a")]
+
+        with ThreadPoolExecutor() as pool:
+            pool.submit(work).result()
+
+    handle = start(lambda: job())
+    deploy(lambda: job("screen"))
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
+
+
+def test_equal_calls_have_their_own_keys():
+    unanswered.symmetric_difference_update({1, 2})
+    handle = start(lambda: [charge("a"), charge("a"), charge("a")])
+    deploy(lambda: [charge("a"), do("screen"), charge("a"), charge("a")])
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a2", "a2", "a3"])
+
+
+def test_concurrent_calls_take_their_keys_along():
+    def gather(*orders):
+        async def job():
+            await asyncio.gather(*map(acharge, orders))
+
+        return job
+
+    unanswered.add(2)
+    handle = start(gather("a", "b"))
+    deploy(gather("c", "b", "a"))
+    assert (finish(handle), sorted(sent())) == ("succeeded", sorted(sent()[:2] * 2 + ["c3"]))
+
+
+def test_arguments_may_differ_between_runs():
+    notes = itertools.count()
+    unanswered.add(2)
+    handle = start(lambda: charge("a", next(notes)))
+    assert (finish(handle), sent(), reported()) == ("succeeded", ["a1"] * 3, "")
+
+
+def test_unguarded_call_of_the_same_step_is_reported():
+    """It cannot be told from a call whose arguments differ between runs."""
+    handle = start(lambda: charge("a"))
+    deploy(lambda: [charge("b"), charge("a")])
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "b1", "a2"])
+    assert "'charge#2' has the arguments that 'charge#1' had" in reported()
+
+
+def test_key_is_that_of_earlier_releases():
+    handle = start(lambda: charge("a"))
+    row = client.get_row(handle.id)
+    digest = keys.fingerprint([int(row.inserted_at.timestamp()), row.kind, "charge#1"])
+    assert requests == [("a", f"belay-{row.id}-{digest}")]
+
+
+@pytest.mark.parametrize(("answers", "result"), [(True, "paid"), (False, None)])
+def test_moved_call_is_undone_once(answers, result):
+    def new():
+        do("screen")
+        with suppress(TimeoutError):
+            pay("a")
+        raise Fail("out of stock")
+
+    unanswered.update([] if answers else [2])
+    handle = start(lambda: pay("a"))
+    deploy(new)
+    assert (finish(handle), done) == ("failed", ["screen", f"refund a {result}"])
+
+
+def test_moved_call_is_undone_if_the_job_fails_before_it():
+    def new():
+        do("screen")
+        raise Fail("fraud")
+
+    handle = start(lambda: pay("a"))
+    deploy(new)
+    assert (finish(handle), done) == ("failed", ["screen", "refund a None"])
+
+
+def test_refusal_of_a_moved_call_does_not_cover_its_unanswered_attempt():
+    handle = start(lambda: decline("a"), max_attempts=2)
+    deploy(lambda: [do("screen"), decline("a")])
+    assert (finish(handle), sent(), done) == ("failed", ["a1", "a1"], ["screen", "refund a None"])
+
+
+def test_withdrawal_covers_the_former_name_of_a_call():
+    def new(ctx):
+        do("screen")
+        pay("a")
+        ctx.withdraw_undo(pay, "a")
+        raise Fail("mail refused")
+
+    handle = start(lambda: pay("a"))
+    deploy(new)
+    assert (finish(handle), done) == ("failed", ["screen"])
+
+
+def test_moved_call_without_a_key_is_not_reported_as_unfinished():
+    def new():
+        do("screen")
+        book("a")
+        raise Fail("out of stock")
+
+    handle = start(lambda: book("a"))
+    deploy(new)
+    assert (finish(handle), done, reported()) == ("failed", ["screen", "refund a booked"], "")
+
+
+def test_call_moves_there_and_back(clock):
+    def job(*orders):
+        async def gather():
+            await asyncio.gather(*(apay(order) for order in orders))
+            raise Fail("out of stock")
+
+        return gather
+
+    unanswered.update([2, 3])
+    handle = start(job("a"), max_attempts=5)
+    rerun(clock, job("b", "a"))
+    rerun(clock, job("a", "b"))
+    assert (finish(handle), sorted(sent())) == ("failed", ["a1", "a1", "a1", "b2", "b2"])
+    assert sorted(done) == ["refund a paid", "refund b paid"]
+
+
+def test_handler_keeps_its_key_in_a_cleanup_job(clock):
+    def job(*screens):
+        def wait(ctx):
+            try:
+                ctx.wait_signal("go")
+            except Cancel:
+                list(map(do, screens))
+                charge("a")
+                raise
+
+        return wait
+
+    start(job()).cancel()
+    drain()
+    rerun(clock, job("screen"))
+    assert (sent(), done) == (["a1", "a1"], ["screen"])
+
+
+def test_fork_has_new_keys():
+    handle = start(lambda: [do("reserve"), charge("a")], max_attempts=1)
+    fork = handle.fork()
+    assert claims(fork) == []
+    assert (finish(fork), sent()) == ("succeeded", ["a1", "a2"])
+
+
+def test_only_steps_that_ask_for_their_keys_have_records():
+    handle = start(lambda: [do("reserve"), charge("a"), pay("b")])
+    assert (finish(handle), claims(handle)) == ("succeeded", ["charge#2:1"])
+    assert [one.name for one in handle.steps()] == ["do#1", "charge#2", "pay#3"]
+
+
+def test_async_step_is_expected_to_do_what_it_did_before(monkeypatch):
+    @step
+    async def maybe(order):
+        if order:
+            send(order)
+
+    async def job():
+        for order in ("", "", "", "a", "b"):
+            await maybe(order)
+
+    blocked, call_off_loop = [], keys.call_off_loop
+    monkeypatch.setattr(keys, "call_off_loop", lambda *args: blocked.append(call_off_loop(*args)))
+    unanswered.clear()
+    assert (claims(start(job)), len(blocked)) == (["maybe#1:1", "maybe#4:1", "maybe#5:1"], 1)
