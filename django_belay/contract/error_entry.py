@@ -34,8 +34,8 @@ MARKS: Final = ("dismissed", "expected")
 
 #: The key of the recorded call, and of the call that a run made in its place.
 MISMATCH: Final = "mismatch"
-#: The key that is true in the entry of an attempt that froze its job.
-FROZEN: Final = "frozen"
+#: The key of the number of attempts that mismatches have added since the job was last frozen.
+ADDED_ATTEMPTS: Final = "added_attempts"
 
 _MISMATCH: Final = "_belay_mismatch"
 _STEPS: Final = "_belay_steps"

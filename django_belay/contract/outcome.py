@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, TypeAlias, assert_never
@@ -33,10 +34,15 @@ class Continued(Succeeded):
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Retried:
-    """The attempt failed, and the job will run again at ``ready_at``."""
+    """The attempt failed, and the job will run again at ``ready_at``.
+
+    Attributes:
+        adds_attempt: Whether to raise ``max_attempts`` by one, because the job is not to blame for the failure.
+    """
 
     ready_at: datetime
     error: dict[str, JSON]
+    adds_attempt: bool = False
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -51,19 +57,18 @@ class Frozen:
     """The job's code doesn't match its step history, so it is paused instead of failed.
 
     This has the effect of an ack to ``ready`` and of the ``Freeze`` action, in one write. The contract has no such
-    outcome (§4, §8.6).
-
-    Attributes:
-        attempts: The number of attempts to give back, including the one that has just ended.
+    outcome (§4, §8.6). It does not consume an attempt.
     """
 
     error: dict[str, JSON]
-    attempts: int
 
     @property
     def scope(self) -> str:
-        """The ``await_scope`` that tells the job from those that an operator froze, and groups it by difference."""
-        difference = str(self.error.get(DIFFERENCE)).encode(errors="replace")
+        """The ``await_scope`` that tells the job from those that an operator froze, and groups it by difference.
+
+        The numbers of calls are left out, because they depend on how long each job's loops were.
+        """
+        difference = re.sub("#[0-9]+", "", str(self.error.get(DIFFERENCE))).encode(errors="replace")
         return MISMATCH_SCOPE + hashlib.sha256(difference).hexdigest()[:16]
 
 
@@ -132,6 +137,7 @@ class Changes:
     ready_at: datetime | None = None
     keep_ready_at: bool = False
     attempt_delta: int = 0
+    adds_attempt: bool = False
     error: dict[str, JSON] | None = None
     result: bytes | None = None
     finished_at: datetime | None = None
@@ -161,14 +167,14 @@ def apply_outcome(
                 state="succeeded", keep_ready_at=True, result=result, finished_at=now, keep_await=False
             )
         case Retried(ready_at=ready_at, error=error):
-            return Changes(state="ready", ready_at=ready_at, error=error)
+            return Changes(state="ready", ready_at=ready_at, error=error, adds_attempt=outcome.adds_attempt)
         case Failed(error=error):
             return Changes(state="failed", keep_ready_at=True, error=error, finished_at=now)
-        case Frozen(error=error, attempts=attempts):
+        case Frozen(error=error):
             return Changes(
                 state="paused",
                 ready_at=now,
-                attempt_delta=-attempts,
+                attempt_delta=-1,
                 error=error,
                 await_scope=outcome.scope,
                 keep_await=False,

@@ -2,13 +2,15 @@
 
 With ``STRICT_REPLAY = "freeze"``, the code that finds a mismatch marks its exception with the *difference*. That
 text names calls but no job or data, so it is the same for all the jobs that one change has broken.
+
+A ``StepMismatch`` is retried as often as any error, because another worker may have the right code. But each retry
+raises ``max_attempts``, or a crash after the rollback could take the job's last attempt. With ``max_attempts=3``,
+attempts 1 and 2 raise it to 5. Attempt 3 freezes the job and is given back, so that three attempts remain.
 """
 
 from __future__ import annotations
 
-from itertools import takewhile
-
-from django_belay.contract.error_entry import FROZEN
+from django_belay.contract.error_entry import ADDED_ATTEMPTS
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import DIFFERENCE, Failed, Frozen, Retried
 
@@ -32,18 +34,17 @@ def find_difference(error: BaseException) -> str | None:
     return None
 
 
-def freeze_if_final(outcome: Retried | Failed, error: BaseException, job: Job) -> Retried | Failed | Frozen:
-    """Return the outcome of a failed attempt. A job that is frozen gets back the attempts that mismatches took."""
-    difference = find_difference(error)
-    if difference is None:
-        return outcome
-    entry = {**outcome.error, DIFFERENCE: difference}
-    if isinstance(outcome, Retried):
-        return Retried(ready_at=outcome.ready_at, error=entry)
-    return Frozen(error={**entry, FROZEN: True}, attempts=min(1 + _count_mismatches(job.errors), job.attempt))
+def classify_mismatch(outcome: Retried | Failed, difference: str, job: Job) -> Retried | Frozen:
+    """Return the outcome that replaces the ordinary one for an attempt that found a difference."""
+    entry, added = {**outcome.error, DIFFERENCE: difference}, _count_added_attempts(job.errors)
+    if isinstance(outcome, Failed) or job.attempt >= job.max_attempts - added:
+        return Frozen(error=entry)
+    return Retried(ready_at=outcome.ready_at, error={**entry, ADDED_ATTEMPTS: added + 1}, adds_attempt=True)
 
 
-def _count_mismatches(errors: JSON) -> int:
-    """Return how many attempts have ended in a mismatch since the job was last frozen."""
-    entries = [entry for entry in errors if isinstance(entry, dict)] if isinstance(errors, list) else []
-    return sum(DIFFERENCE in entry for entry in takewhile(lambda one: FROZEN not in one, reversed(entries)))
+def _count_added_attempts(errors: JSON) -> int:
+    for entry in reversed(errors if isinstance(errors, list) else []):
+        if isinstance(entry, dict) and DIFFERENCE in entry:
+            added = entry.get(ADDED_ATTEMPTS)
+            return added if isinstance(added, int) else 0
+    return 0

@@ -15,7 +15,7 @@ from django_belay.contract.error_entry import error_entry, named_entry, step_fie
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
-from django_belay.engine.mismatches import freeze_if_final
+from django_belay.engine.mismatches import classify_mismatch, find_difference
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import Decline
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -94,7 +94,9 @@ def classify_exception(
     With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt.
     """
     outcome = _classify(error, job, options, now, default_backoff, is_retry_free)
-    return freeze_if_final(outcome, error, job) if isinstance(outcome, Retried | Failed) else outcome
+    if isinstance(outcome, Retried | Failed) and (difference := find_difference(error)):
+        return classify_mismatch(outcome, difference, job)
+    return outcome
 
 
 def _classify(

@@ -15,7 +15,7 @@ from typing import Any
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.outcome import Failed, Frozen, Snoozed
+from django_belay.contract.outcome import Failed, Frozen, Retried, Snoozed
 from django_belay.engine.rows import RowBuilder
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -26,7 +26,7 @@ from django_belay.storage.base import Ack
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
 DEPLOYMENT_WINDOW = timedelta(hours=1)
-UNFROZEN_DELAY = timedelta(minutes=1)
+MISMATCH_DELAY = timedelta(minutes=1)
 
 
 def _get_on_failure(services: Services, kind: str) -> str | None:
@@ -95,11 +95,11 @@ def build_fallback_ack(services: Services, ack: Ack, error: Exception) -> Ack:
     """Return a failure ack for an outcome that the storage rejected, such as an oversized result.
 
     If the outcome was already a failure, omit its ``on_failure`` job, which may have caused the rejection.
-    A job that cannot be frozen, as by the journal owner of an earlier release, is snoozed so that it undoes nothing.
+    A mismatch that must not fail the job snoozes it. The journal owner of an earlier release rejects those acks.
     """
-    if type(ack.outcome) is Frozen:
-        worker_log.error("Could not freeze job %s; snoozing it: %s", ack.lease.job_id, error)
-        return replace(ack, outcome=Snoozed(until=services.clock.now() + UNFROZEN_DELAY))
+    if type(ack.outcome) is Frozen or (type(ack.outcome) is Retried and ack.outcome.adds_attempt):
+        worker_log.error("Could not store the mismatch of job %s; snoozing it: %s", ack.lease.job_id, error)
+        return replace(ack, outcome=Snoozed(until=services.clock.now() + MISMATCH_DELAY))
     reason = named_entry(
         "the end of the job could not be stored",
         attempt=ack.lease.attempt,

@@ -118,6 +118,8 @@ def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Para
             record["error"] = json_text(storable_entry(change.error))
         if change.attempt_delta:
             record["attempt_delta"] = change.attempt_delta
+        if change.adds_attempt:
+            record["adds_attempt"] = True
         if not change.keep_ready_at:
             record.update(set_ready_at=True, ready_at=change.ready_at)
         if change.keep_await:

@@ -64,7 +64,7 @@ ENCODED_FIELDS: Final = {
     "Event": "job_id seq payload inserted_at",
     "Expired": "job_id kind attempt",
     "Failed": "error",
-    "Frozen": "error attempts",
+    "Frozen": "error",
     "Job": (
         "id kind queue state input meta priority attempt max_attempts partition_key ready_at lease_until "
         "leased_by await_scope await_name workflow_id wf_name wf_deps wf_ignore cron_name cron_slot "
@@ -86,7 +86,7 @@ ENCODED_FIELDS: Final = {
     "Reclaimed": "job_id kind leased_by state",
     "Refusal": "slices ahead paused_until",
     "Renewal": "renewed lost",
-    "Retried": "ready_at error",
+    "Retried": "ready_at error + adds_attempt",
     "ScanResult": "jobs before_id",
     "Signal": "scope name payload inserted_at",
     "Snoozed": "until",

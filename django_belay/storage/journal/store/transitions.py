@@ -17,6 +17,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
+from django_belay.contract.validation import MAX_INT4
 from django_belay.records import cancel_requests, wait_record
 from django_belay.records.reserved import AWAIT, CANCEL_SIGNAL, SIGNAL_POKE, WAIT_LIST
 from django_belay.storage.journal.legacy.fields import build_wake_up
@@ -36,6 +37,8 @@ def change(txn: Transaction, row: Row, changes: Changes) -> None:
     updated["state"] = changes.state
     updated["lease_until"] = updated["leased_by"] = None
     updated["attempt"] = row["attempt"] + changes.attempt_delta
+    if changes.adds_attempt:
+        updated["max_attempts"] = min(row["max_attempts"] + 1, MAX_INT4)
     if not changes.keep_ready_at:
         updated["ready_at"] = txn.to_due_ms(changes.ready_at)
     if changes.state == "succeeded":

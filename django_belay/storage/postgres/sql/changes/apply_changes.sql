@@ -12,7 +12,7 @@ WITH c AS (
     FROM json_to_recordset((SELECT %(changes)s::json))
            AS a(id bigint, old_state text, attempt int, leased_by text, state text, attempt_delta int,
                 ready_at timestamptz, set_ready_at bool, result bytea, error text, finished_at timestamptz,
-                await_scope text, await_name text, keep_await bool),
+                await_scope text, await_name text, keep_await bool, adds_attempt bool),
          LATERAL (SELECT j.ctid FROM belay_jobs AS j
                    WHERE j.id = a.id AND j.attempt = a.attempt AND j.leased_by IS NOT DISTINCT FROM a.leased_by
                      AND j.state || '' = COALESCE(a.old_state, 'running')
@@ -24,6 +24,7 @@ WITH c AS (
          lease_until = NULL,
          leased_by = NULL,
          attempt = j.attempt + COALESCE(c.attempt_delta, 0),
+         max_attempts = CASE WHEN c.adds_attempt THEN LEAST(j.max_attempts, 2147483646) + 1 ELSE j.max_attempts END,
          ready_at = CASE WHEN c.set_ready_at THEN c.ready_at ELSE j.ready_at END,
          result = CASE WHEN c.state = 'succeeded' THEN c.result ELSE j.result END,
          errors = {errors},
