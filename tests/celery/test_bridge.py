@@ -898,3 +898,45 @@ def test_job_that_sends_a_task_again_when_it_resumes_gets_a_warning(project):
     shown = project.manage("belay_jobs", "show", job_id).stdout
     assert "): succeeded" in shown
     assert "It sent the task 'shop.tasks.add' in code that runs again" in shown
+
+
+@both_storages
+def test_mismatch_freezes_a_task_and_an_isolated_job_without_reporting_a_failure(project):
+    tasks = """
+        from django_belay import current_context, job, step
+
+        @step
+        def refund():
+            note("refund")
+
+        @step(undo=refund)
+        def charge(amount):
+            note("charge")
+
+        def buy():
+            charge(2 if os.path.exists("bad release") else 1)
+            current_context().wait_signal("delivered")
+
+        isolated = job(kind="isolated", isolation="process", max_attempts=1)(lambda: buy())
+
+        @app.task(autoretry_for=(Exception,))
+        def order():
+            buy()
+
+        @app.task
+        def on_error(request, error, traceback):
+            note("errback")
+    """
+    create(project, tasks, STRICT_REPLAY="freeze", QUEUES={"celery": 1, "default": 1})
+    call(project, "order.apply_async(task_id='a', link_error=on_error.s()); isolated.enqueue()")
+    project.work()
+    project.write("bad release")
+    call(project, "from django_belay import client\nfor one in client.list_jobs(): one.signal('delivered')")
+    assert project.work().count("is frozen, because") == 2
+    assert summary(project) == [("order", "paused", 0), ("isolated", "paused", 0)]
+    assert call(project, "print(AsyncResult('a').ready())").strip() == "False"
+    (project.path / "bad release").unlink()
+    project.manage("belay_jobs", "unfreeze", "--mismatched")
+    project.work()
+    assert summary(project) == [("order", "succeeded", 1), ("isolated", "succeeded", 1)]
+    assert project.notes() == ["charge", "charge"]

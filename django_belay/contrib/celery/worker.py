@@ -21,6 +21,7 @@ from django_belay import conf
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, output
 from django_belay.contrib.celery.message import Message
+from django_belay.contrib.celery.mismatches import hide_mismatches
 from django_belay.contrib.celery.monitor import Monitor
 from django_belay.contrib.celery.process_limits import ProcessLimits
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
@@ -117,6 +118,8 @@ class Worker:
     def _get_tracer(self, task: Task) -> _compat.Tracer:
         """Like Celery's worker, build one tracer for each task. A test may replace a task's code at any time."""
         if not self._is_started or task.name not in self._tracers:
+            if conf.get().strict_replay == "freeze":
+                hide_mismatches(task)
             self._tracers[task.name] = _compat.build_tracer(task, _hostname())
         return self._tracers[task.name]
 
