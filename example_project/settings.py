@@ -87,7 +87,7 @@ TIME_ZONE = "UTC"  # Matches the timestamps that the belay commands print.
 
 BELAY: dict[str, Any] = {
     "QUEUES": {"default": 4, "index": 4, "ai": {"limit": 4, "global_limit": 6}},
-    "STRICT_REPLAY": True,
+    "STRICT_REPLAY": "freeze",
     "JOB_LOGS": True,
     "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
     # These intervals are short so that the demo quickly reclaims the jobs of the worker it kills.

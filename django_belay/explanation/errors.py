@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
+from django_belay.inspection.mismatches import is_mismatched
 from django_belay.models import Job
 
 #: The errors that a retry repeats until the job's code matches its step history again.
@@ -38,9 +39,10 @@ def is_backing_off(job: Job) -> bool:
 
 
 def get_last_error(job: Job) -> dict[str, Any]:
-    """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
+    """Return the last error if it has stopped or frozen the job, or is about to be retried, or else ``{}``."""
     errors = get_errors(job)
-    return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
+    is_stopped = job.state in ("failed", "cancelled") or is_mismatched(job)
+    return errors[-1] if errors and (is_stopped or is_backing_off(job)) else {}
 
 
 def needs_code_change(job: Any) -> bool:

@@ -14,6 +14,7 @@ from django_belay._api.formatting import format_number
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import STATES
+from django_belay.inspection.mismatches import is_mismatched
 from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
@@ -209,6 +210,9 @@ class StatusSummary:
             yield self.style.format(text, count=format_number(remaining))
 
     def _paused(self) -> Iterator[str]:
+        if is_mismatched(self.job):
+            yield _("Frozen because its code doesn't match its step history.")
+            return
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
         if self.job.await_name == STOPPED:
             yield self._describe_original()

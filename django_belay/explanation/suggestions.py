@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.inspection.mismatches import is_mismatched
 from django_belay.records.cleanup import REPLACED
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
@@ -14,6 +15,7 @@ from django_belay.records.shared_budget import shares_budget
 
 from .advice import Advice, Suggestion
 from .facts import JobFacts, is_over_budget
+from .mismatches import advise_mismatched
 from .recovery import Recovery
 from .relatives import advise_stopped, point_to_fork
 from .style import Style
@@ -27,6 +29,8 @@ def advise(facts: JobFacts, style: Style) -> Advice:
         advice = advise_stopped(facts, style)
     elif REPLACED in facts.markers and not job.is_finished:
         advice = point_to_fork(facts, style) or Advice()
+    elif is_mismatched(job):
+        advice = advise_mismatched(facts, style)
     elif facts.awaited_job:
         advice = Advice([Suggestion("open_job", facts.awaited_job)])
     else:

@@ -16,7 +16,9 @@ from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
 from django_belay.explanation.suggestions import list_sendable_signals, suggest_limit
+from django_belay.inspection.mismatches import is_mismatched
 from django_belay.models import Job
+from django_belay.problems.mismatches import format_command
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.workflows._handle import find_doomed_dependents
 
@@ -78,6 +80,9 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
                 "List the jobs of its workflow.",
                 f"belay_jobs list --workflow {processes.quote(str(job.workflow_id))}",
             )
+        case "unfreeze" if is_mismatched(job):
+            yield "Resume it, and the jobs of its kind that a mismatch froze.", format_command(job.kind)
+            yield "Resume only this job.", f"belay_jobs unfreeze {job.pk}"
         case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
             yield from _list_retry(suggestion)
         case _:

@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Literal
+from typing import Final, Literal
+
+from django_belay.utils.printable import printable
 
 Level = Literal["error", "warning"]
+MAX_NAME: Final = 200
+
+
+def format_name(text: str) -> str:
+    """Return stored text in a form that is safe to show on one line."""
+    return printable(text if len(text) <= MAX_NAME else f"{text[:MAX_NAME]}…")
 
 
 @dataclass(slots=True, frozen=True)

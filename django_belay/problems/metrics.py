@@ -21,6 +21,7 @@ from django_belay.failures import count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.gaps import KindGaps, find_gaps
+from django_belay.problems.mismatches import MismatchGroup, find_mismatch_groups
 from django_belay.problems.rates import read_units_spent
 from django_belay.problems.unknown_kinds import count_unknown_kinds
 from django_belay.queues import QueueInfo
@@ -105,6 +106,7 @@ class Metrics:
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
         gaps: The aborted jobs whose compensations may have missed some work.
+        mismatches: The groups of jobs that a mismatch has frozen.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
         storage: Backend statistics from ``Storage.stats()``.
     """
@@ -120,6 +122,7 @@ class Metrics:
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
     gaps: Sequence[KindGaps] = ()
+    mismatches: Sequence[MismatchGroup] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -144,6 +147,7 @@ def read_metrics() -> Metrics:
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
         elixir_queues=elixir_queues,
+        mismatches=find_mismatch_groups(),
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
         gaps=find_gaps(),

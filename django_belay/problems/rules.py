@@ -20,7 +20,9 @@ from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 from django_belay.exceptions import BelayError
 from django_belay.parsing.cron import MAX_AGE
 from django_belay.problems.base import Level, Link, Problem
+from django_belay.problems.base import format_name as _name
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
+from django_belay.problems.mismatches import describe_group
 from django_belay.problems.rates import is_exhausted
 from django_belay.records.reserved import GAPS_SCOPE
 from django_belay.records.step_history import split_report
@@ -37,7 +39,6 @@ LOW_SPACE_BYTES: Final = 256 * 2**20
 HIGH_BUDGET_SHARE: Final = 0.9
 INDEX_LAG_S: Final = 5.0
 SLOW_WRITE_S: Final = 1.0
-MAX_NAME: Final = 200
 
 
 def find_problems() -> list[Problem]:
@@ -55,6 +56,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _workers,
         _sweeper,
         _pruning,
+        _mismatched,
         _failing,
         _diverged,
         _gaps,
@@ -82,11 +84,6 @@ def may_be_hidden(key: str, present: Collection[str]) -> bool:
         other in ("no-workers", f"unserved:{queue}", f"paused:{queue}") or other.startswith("stuck:")
         for other in present
     )
-
-
-def _name(text: str) -> str:
-    """Return stored text in a form that is safe to show on one line."""
-    return printable(text if len(text) <= MAX_NAME else f"{text[:MAX_NAME]}…")
 
 
 def _has_workers(metrics: Metrics, *statuses: str) -> bool:
@@ -162,6 +159,10 @@ def _pruning(metrics: Metrics) -> Iterator[Problem]:
             "processes, or give the database more capacity."
         )
         yield Problem("pruning", "warning", text % {"duration": format_seconds(max(lags))})
+
+
+def _mismatched(metrics: Metrics) -> Iterator[Problem]:
+    return map(describe_group, metrics.mismatches)
 
 
 def _failing(metrics: Metrics) -> Iterator[Problem]:

@@ -27,7 +27,14 @@ from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import StoredOutcome, outcome_name
 from django_belay.engine.worker.process import new_incarnation
-from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, StepMismatch, Unavailable
+from django_belay.exceptions import (
+    ConfigurationError,
+    Interrupt,
+    JobFailed,
+    Snooze,
+    StepMismatch,
+    Unavailable,
+)
 from django_belay.queues import QueueInfo
 from django_belay.records.step_history import find_foreign_step
 from django_belay.registry import registry
@@ -189,7 +196,6 @@ class _Drain:
         self._storage = storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
-        self._is_nested = False
         self._interrupt, self._interruptions = interrupt, Interruptions()
         self._error: BaseException | None = None
         options = conf.worker_options()
@@ -316,9 +322,14 @@ class _Drain:
     def _run_while_blocked(self) -> None:
         """Run the due jobs of all queues, as other workers would while a job waits for a result."""
         others = _Drain(self._storage, None, limit=None, raise_failures=False, interrupt=False)
-        others._is_nested = True  # Its errors must not be raised in the code of the waiting job.
-        others._run_due()
-        self._runs += others._runs
+        try:
+            others._run_due()
+        except Exception:
+            if not others._runs or others._runs[-1].outcome != "frozen":
+                raise
+            raise Snooze(self._clock.now()) from None  # It could wait forever. The test gets the error.
+        finally:
+            self._runs += others._runs
 
     def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[StoredOutcome | None]:
         if not acks:
@@ -348,7 +359,7 @@ class _Drain:
     def _raise_if_needed(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
             raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
-        if run.outcome == "frozen" and run.error is not None and not self._is_nested:
+        if run.outcome == "frozen" and run.error is not None:
             raise run.error  # In production, an alert would report it.
         must_raise = self._raise_failures or (self._interrupt and isinstance(run.error, StepMismatch))
         if must_raise and run.outcome in ("failed", "retry") and run.error is not None:

@@ -22,6 +22,7 @@ from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import parse_digits
+from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.contract.state import INCOMPLETE
 from django_belay.failures import error_condition
 from django_belay.models import Cron, JobState, retrying_condition
@@ -102,6 +103,7 @@ class StateFilter(ChoiceFilter):
             ("retrying", pgettext_lazy("jobs", "retrying")),
             ("failing", pgettext_lazy("jobs", "failed or retrying")),
             ("unresolved", pgettext_lazy("jobs", "failed, not dismissed")),
+            ("mismatched", pgettext_lazy("jobs", "frozen by a mismatch")),
             ("unfinished", pgettext_lazy("jobs", "unfinished")),
         ]
 
@@ -115,6 +117,9 @@ class StateFilter(ChoiceFilter):
         if value == "scheduled":
             ready = jobs.filter_groups(Q(state="ready"), lambda group: group.state == "ready")
             return ready.filter(~retrying_condition(), ready_at__gt=conf.clock().now())
+        if value == "mismatched":
+            paused = jobs.filter_groups(Q(state="paused"), lambda group: group.state == "paused")
+            return paused.filter(await_scope__startswith=MISMATCH_SCOPE)
         if value == "unresolved":
             return jobs.filter_unresolved()
         if value in ("retrying", "failing"):

@@ -7,8 +7,13 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 
-from django_belay import client, current_context, job, step
-from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, StepMismatch
+from django_belay import Workflow, client, current_context, job, step
+from django_belay.contract.outcome import Frozen
+from django_belay.engine.durable.calls.child_jobs import ChildJobs
+from django_belay.engine.durable.history.step_records import StepRecords
+from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, SpawnChanged, StepMismatch
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.problems import find_problems
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, fail_once, later, start
@@ -161,7 +166,7 @@ def test_mismatch_is_retried_first_because_another_worker_may_have_the_right_cod
     assert roll_back(handle) == "succeeded"
 
 
-def test_job_gets_back_only_the_attempts_that_mismatches_took():
+def test_mismatches_leave_the_job_the_attempts_that_it_had():
     def flaky(ctx):
         charge()
         fail_once("before")
@@ -174,9 +179,23 @@ def test_job_gets_back_only_the_attempts_that_mismatches_took():
     handle.signal("go")
     for errors in (3, 5):
         run_all()
-        assert (handle.refresh().state, handle.job.attempt, len(handle.job.errors)) == ("paused", 1, errors)
+        row = handle.refresh().job
+        assert (row.state, row.max_attempts - row.attempt, len(row.errors)) == ("paused", 2, errors)
         handle.unfreeze()
-    assert (roll_back(handle, flaky), handle.job.attempt, done) == ("succeeded", 3, ["charge"])
+    assert (roll_back(handle, flaky), done) == ("succeeded", ["charge"])
+    assert handle.job.attempt == handle.job.max_attempts
+
+
+def test_error_after_a_rollback_does_not_find_the_attempts_spent(clock):
+    handle = start(buy)
+    deploy(changed)
+    handle.signal("go")
+    assert drain(with_scheduled=True, limit=2).counts == {"retry": 2}
+    assert (roll_back(handle, lambda ctx: [buy(ctx), fail_once()]), done) == ("succeeded", ["charge", "ship"])
+
+
+def test_job_with_more_attempts_than_stored_errors_is_frozen():
+    assert break_job(max_attempts=55).state == "paused"
 
 
 def test_true_still_fails_and_undoes():
@@ -386,3 +405,100 @@ def wrap_errors(ctx, call_next):
 def test_middleware_that_wraps_errors():
     with override_belay(STRICT_REPLAY="freeze", MIDDLEWARE=[f"{__name__}.wrap_errors"]):
         assert (break_job().state, done) == ("paused", ["charge"])
+
+
+def list_problems():
+    wait_for_index()
+    return [problem for problem in find_problems() if problem.key != "no-workers"]
+
+
+def test_problems_are_grouped_by_kind_and_difference_and_end_with_the_freeze():
+    break_job(), break_job(), break_job(new=lambda ctx: None), break_job(kind="programs.second")
+    problems = list_problems()
+    assert len({problem.key for problem in problems}) == len(problems) == 3
+    assert problems[0].text == (
+        "2 programs.main jobs are frozen because their code doesn't match their step history. "
+        "It called step 'screen#1', but an earlier run called 'charge#1' at this point. "
+        "Roll back or fix the code, and then run: belay_jobs unfreeze --mismatched --kind programs.main"
+    )
+    assert "It returned without reaching" in problems[1].text
+    deploy(buy), deploy(buy, kind="programs.second")
+    belay_jobs("unfreeze", "--mismatched")
+    assert (run_all(), list_problems()) == ([], [])
+
+
+def test_problem_says_whom_the_jobs_hold_up():
+    main = deploy(buy)
+    start(lambda ctx: ctx.call(main), kind="programs.parent")
+    flow = Workflow()
+    flow.add("buy", main)
+    flow.add("invoice", later, "invoice", deps=["buy"])
+    flow.add("mail", later, "mail", deps=["invoice"])
+    flow.add("other", deploy(buy, kind="programs.other"))
+    flow.add("unrelated", later, "unrelated", deps=["other"])
+    flow.enqueue()
+    serial = deploy(buy, serial=True)
+    first, *_ = (serial.enqueue() for _ in range(4))
+    drain()
+    deploy(changed)
+    for handle in client.list_jobs(kind="programs.main"):
+        handle.signal("go")
+    assert len(run_all()) == 3
+    [problem] = list_problems()
+    assert "This holds up 1 parent job, 2 workflow members, 3 later serial jobs." in problem.text
+    assert "This holds up 3 later serial jobs." in belay_jobs("show", first.id)
+
+
+def test_show_advises_resuming_first():
+    handle = break_job()
+    lines = belay_jobs("show", handle.id).splitlines()
+    assert lines[1] == "Frozen because its code doesn't match its step history."
+    assert [line.removeprefix("  python manage.py ") for line in lines if "manage.py" in line] == [
+        "belay_jobs unfreeze --mismatched --kind programs.main",
+        f"belay_jobs unfreeze {handle.id}",
+        f"belay_jobs cancel {handle.id}",
+    ]
+
+
+def test_drain_fails_instead_of_waiting_for_the_result_of_a_frozen_job():
+    handle = start(buy, max_attempts=1)
+    deploy(changed)
+    with pytest.raises(StepMismatch):
+        start(lambda ctx: [handle.signal("go"), handle.result()], kind="programs.waiting")
+    assert [one.state for one in client.list_jobs()] == ["ready", "paused"]
+
+
+def test_spawn_with_fewer_inputs_stops_a_job_that_catches_the_error(monkeypatch):
+    def define(count):
+        def function(ctx):
+            charge()
+            try:
+                ctx.spawn_many("parcels", later, [{"what": "parcel"}] * count)
+            except SpawnChanged:
+                refund()
+
+        return function
+
+    with monkeypatch.context() as patch:  # As in an earlier release, only the child jobs show the inputs.
+        patch.setattr(ChildJobs, "_begin", lambda *_: None)
+        patch.setattr(StepRecords, "record_once", interrupt_spawn(StepRecords.record_once))
+        handle = start(define(2))
+    deploy(define(1))
+    assert [type(error) for error in run_all()] == [SpawnChanged]
+    assert "refund" not in done
+    assert handle.refresh().state == "paused"
+
+
+def interrupt_spawn(record_once):
+    return lambda steps, name, value: (
+        throw(ConnectionError()) if name == "$spawn:parcels" else record_once(steps, name, value)
+    )
+
+
+def test_job_is_snoozed_if_the_storage_cannot_freeze_it(monkeypatch):
+    handle = start(buy, max_attempts=1)
+    deploy(changed)
+    handle.signal("go")
+    unknown = property(lambda _: throw(ValueError("unknown outcome")))
+    monkeypatch.setattr(Frozen, "scope", unknown)
+    assert (drain().counts, handle.refresh().state, done) == ({"snooze": 1}, "ready", ["charge"])

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 import django
@@ -22,7 +23,7 @@ from django.utils import timezone, translation
 
 pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
-from django_belay import client, replay
+from django_belay import client, current_context, replay, step
 from django_belay.apps import _has_tasks
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import error_entry
@@ -36,6 +37,7 @@ from django_belay.exceptions import (
     JobFailed,
     LeaseLost,
     PayloadTooLarge,
+    StepMismatch,
 )
 from django_belay.jobs import job
 from django_belay.registry import registry
@@ -894,3 +896,32 @@ def test_task_as_failure_handler_gets_its_arguments() -> None:
     failing = job(kind="tasks.failing", on_failure=path)(lambda ctx: ctx.fail("No.")).enqueue()
     drain()
     assert [one.result() for one in client.list_jobs(kind=path)] == [[failing.id, "No."]]
+
+
+@step
+def reserve(item: str) -> None:
+    pass
+
+
+ITEM = ["book"]
+
+
+@task
+def order() -> None:
+    reserve(ITEM[0])
+    current_context().wait_signal("paid")
+
+
+def test_mismatch_freezes_a_task_without_finishing_it(sent: list[Any]) -> None:
+    with override_belay(MAX_ATTEMPTS=1, STRICT_REPLAY="freeze"):
+        result = run(order)
+        client.get(result.id).signal("paid")
+        with mock.patch(f"{__name__}.ITEM", ["pen"]), pytest.raises(StepMismatch):
+            drain()
+        result.refresh()
+        assert not result.is_finished
+        assert "finished" not in [name for name, *_ in sent]
+        client.unfreeze(result.id)
+        drain()
+    result.refresh()
+    assert result.status == TaskResultStatus.SUCCESSFUL

@@ -50,7 +50,7 @@ JOB_OPTIONS = {*JobOptions.__slots__, "kind", "aliases"}
 #: The only assignment to ``BELAY`` in the manual. Every other example adds to it.
 RECOMMENDED = {
     "QUEUES": {"default": 10},
-    "STRICT_REPLAY": True,
+    "STRICT_REPLAY": "freeze",
     "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
     "JOB_LOGS": True,
 }

@@ -1,0 +1,35 @@
+"""Explain a job that is frozen because its code doesn't match its step history."""
+
+from __future__ import annotations
+
+from django.utils.translation import gettext as _
+
+from django_belay.contract.outcome import DIFFERENCE
+from django_belay.inspection.mismatches import HeldUp, count_held_up
+from django_belay.problems.mismatches import describe_held_up
+
+from .advice import Advice, Suggestion
+from .errors import get_last_error
+from .facts import JobFacts
+from .style import Style
+
+
+def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
+    job = facts.job
+    held_up = count_held_up(facts.jobs, facts.jobs.filter(pk=job.pk)).get(
+        (job.kind, job.await_scope), HeldUp()
+    )
+    sentences = [
+        style.text(str(get_last_error(job).get(DIFFERENCE, ""))),
+        describe_held_up(held_up),
+        _(
+            "Roll back or fix the code, and then unfreeze the job. If it still doesn't match, it is frozen again."
+        ),
+    ]
+    if facts.compensations:
+        sentences.append(_("Cancelling it runs its compensations."))
+    suggestions = [
+        Suggestion("unfreeze", job, condition="Once you have rolled back or fixed the code"),
+        Suggestion("cancel", job, condition="If the job must not continue"),
+    ]
+    return Advice(suggestions, list(filter(None, sentences)))

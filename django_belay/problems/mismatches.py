@@ -1,0 +1,92 @@
+"""Report the jobs that are frozen because their code doesn't match their step history."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from django.db.models import Count, Max, Min
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_belay._api.formatting import format_number
+from django_belay._platform import processes
+from django_belay.contract.outcome import DIFFERENCE, MISMATCH_SCOPE
+from django_belay.failures import stored_jobs
+from django_belay.inspection.last_error import LastError
+from django_belay.inspection.mismatches import HeldUp, count_held_up
+from django_belay.problems.base import Link, Problem, format_name
+from django_belay.utils.printable import printable
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class MismatchGroup:
+    """The frozen jobs of one kind that have the same first difference, and therefore the same ``await_scope``."""
+
+    kind: str
+    scope: str
+    count: int
+    difference: str
+    queue: str | None
+    held_up: HeldUp
+
+
+def find_mismatch_groups() -> list[MismatchGroup]:
+    """Return the groups, largest first."""
+    jobs = stored_jobs().order_by()
+    totals = jobs.mismatched().values_list("kind", "await_scope")
+    rows = list(totals.annotate(Count("pk"), Min("pk"), Min("queue"), Max("queue")))
+    if not rows:
+        return []
+    examples = jobs.filter(pk__in=[row[3] for row in rows])
+    differences = dict(examples.values_list("pk", LastError("errors", part=DIFFERENCE)))
+    held_up = count_held_up(jobs, jobs.mismatched())
+    groups = (
+        MismatchGroup(
+            kind=kind,
+            scope=scope,
+            count=count,
+            difference=differences.get(job_id, ""),
+            queue=first_queue if first_queue == last_queue else None,
+            held_up=held_up.get((kind, scope), HeldUp()),
+        )
+        for kind, scope, count, job_id, first_queue, last_queue in rows
+    )
+    return sorted(groups, key=lambda group: (-group.count, group.kind, group.scope))
+
+
+def describe_group(group: MismatchGroup) -> Problem:
+    kind = format_name(group.kind)
+    summary = ngettext(
+        "%(count)s %(kind)s job is frozen because its code doesn't match its step history.",
+        "%(count)s %(kind)s jobs are frozen because their code doesn't match their step history.",
+        group.count,
+    )
+    sentences = (
+        summary % {"count": format_number(group.count), "kind": kind},
+        printable(group.difference),
+        describe_held_up(group.held_up),
+        _("Roll back or fix the code, and then run: %(command)s") % {"command": format_command(kind)},
+    )
+    query = {"state": "mismatched", "kind": group.kind, "await_scope": group.scope}
+    key = f"mismatch:{group.kind}:{group.scope.removeprefix(MISMATCH_SCOPE)}"
+    link = Link(_("View jobs"), "job_changelist", query=query)
+    return Problem(key, "warning", " ".join(filter(None, sentences)), (link,), group.queue)
+
+
+def format_command(kind: str) -> str:
+    """Return the command that resumes the frozen jobs of a kind."""
+    return f"belay_jobs unfreeze --mismatched --kind {processes.quote(kind)}"
+
+
+def describe_held_up(held_up: HeldUp) -> str:
+    """Return a sentence about the jobs that wait for frozen ones, or an empty string if there are none."""
+    parents, members, serial = held_up
+    texts = (
+        ngettext("%(count)s parent job", "%(count)s parent jobs", parents),
+        ngettext("%(count)s workflow member", "%(count)s workflow members", members),
+        ngettext("%(count)s later serial job", "%(count)s later serial jobs", serial),
+    )
+    parts = [
+        text % {"count": format_number(count)} for text, count in zip(texts, held_up, strict=True) if count
+    ]
+    return _("This holds up %(jobs)s.") % {"jobs": ", ".join(parts)} if parts else ""
