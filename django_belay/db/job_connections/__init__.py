@@ -110,7 +110,7 @@ class JobConnections:
     def get_process_limit(self, run: Run) -> float:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
         count, headroom, queue = _count_connections(run), self._get_headroom(), run.job.queue
-        budget = self._pools[DEFAULT_DB_ALIAS].budget
+        budget: Budget = self._pools[DEFAULT_DB_ALIAS].budget
         in_budget = max(budget.count_room(count, headroom.reserved), not self._list_rivals(run))
         return len(headroom.list_jobs(queue)) + min(headroom.count_room(count, queue), in_budget)
 
