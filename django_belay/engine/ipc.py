@@ -21,6 +21,7 @@ From the supervisor:
 - ``lost``: The leases in ``j`` have been lost.
 - ``queues``: ``q`` lists every row of ``belay_queues`` as ``[name, opts, paused]``.
 - ``hold``: Pause claiming if ``on`` is true, and resume otherwise.
+- ``position``: ``n`` is the index of the process in the pool, which it shares with those that it replaces.
 - ``inherited``: ``q`` has the number of slots per queue that the jobs of earlier processes occupy.
 - ``drain``: Stop claiming, finish the running jobs and exit.
 - ``stop``: Like ``drain``, but release the jobs that are still running after ``grace`` seconds.

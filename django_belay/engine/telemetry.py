@@ -82,6 +82,7 @@ class Hooks:
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
         get_process_limit: Returns how many jobs like one that ``around_process`` refused may run in its queue.
+        set_position: Called with the index of a worker process in its supervisor's pool.
         before_process: Called with the socket of a new job process, before anything else is sent on it.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
         watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
@@ -106,6 +107,7 @@ class Hooks:
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
     get_process_limit: Callable[[Run], float] = lambda _: math.inf
+    set_position: Callable[[int], None] = lambda _: None
     before_process: Callable[[socket.socket], None] = lambda _: None
     connections_need_reset: Callable[[], bool] | None = None
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None

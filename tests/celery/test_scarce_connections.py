@@ -28,9 +28,9 @@ def busy_site(project):
     """Yield a function that takes 41 of 50 connections. Closing its result frees them."""
     with ExitStack() as stack:
 
-        def fill():
+        def fill(count=41):
             project.sql(f"ALTER DATABASE {project.database['NAME']} CONNECTION LIMIT 50")
-            for _ in range(41):
+            for _ in range(count):
                 stack.enter_context(project.connect())
             return stack
 
@@ -117,3 +117,19 @@ def test_task_gets_a_result_from_its_own_queue(project, busy_site, wait, setting
     project.start_worker("--preload")
     project.until(lambda: summary(project)[0][1] in ("succeeded", "failed"))
     assert project.notes() == ["child", "parent"]
+
+
+@pytest.mark.full
+def test_only_one_process_runs_tasks_on_a_nearly_full_server(project, busy_site):
+    tasks = """
+    @app.task
+    def report():
+        note(os.getppid())
+        time.sleep(0.3)
+    """
+    create(project, tasks)
+    call(project, "[report.delay() for _ in range(12)]")
+    busy_site(count=45)
+    project.work("--preload", "--processes=2")
+    assert summary(project) == [("report", "succeeded", 1)] * 12
+    assert len(set(project.notes())) == 1

@@ -42,6 +42,7 @@ class JobConnections:
 
     def __init__(self, *, processes: int, logs_budget: bool) -> None:
         self._processes = processes
+        self._position = 0
         self._logs_budget = logs_budget
         self._thread = threading.local()
         self._pools: dict[str, Any] = {}
@@ -52,6 +53,10 @@ class JobConnections:
         for connection in connections.all(initialized_only=True):
             connection.close()
             self._bind(connection)
+
+    def set_position(self, position: int) -> None:
+        """Tell this process its index among those of its worker, before it runs any job."""
+        self._position = position
 
     def before_job(self) -> None:
         """Mark the calling thread as a job thread, and close its obsolete connections."""
@@ -128,7 +133,13 @@ class JobConnections:
                 from django_belay.db.job_connections.headroom import Headroom  # It needs libpq.
 
                 pool = self._pools[DEFAULT_DB_ALIAS]
-                self._headroom = Headroom(pool, self.reports, _connect_to_count, processes=self._processes)
+                self._headroom = Headroom(
+                    pool,
+                    self.reports,
+                    _connect_to_count,
+                    processes=self._processes,
+                    is_first=self._position == 0,
+                )
             return self._headroom
 
     def _is_job_thread(self) -> bool:

@@ -3,8 +3,9 @@
 Suppose that the server allows 20 connections and has 15, four of which belong to this worker's task processes.
 There is room for one more, so five tasks may run, whether those four processes are now busy or idle.
 
-Whatever the count, each queue may run one job. A job that expects another's result is not that one, because the
-other job may be in the same queue.
+Beyond that room, each queue may run one job. A job that expects another's result is not that one, because the
+other job may be in the same queue. Only a worker's first process takes the server's last connections for an idle
+queue, because one job for each queue and process would fill a small server.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 
 import psycopg
 
-from django_belay.db.job_connections.budget import MINIMUM, WORKER_SHARE, find_room
+from django_belay.db.job_connections.budget import LAST_CONNECTIONS, MINIMUM, WORKER_SHARE, find_room
 from django_belay.db.job_connections.pool import Pool
 from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.db.job_connections.reports import Reports
@@ -34,7 +35,7 @@ MAX_AGE_S = 6.0
 COUNT_WAIT_S = 2.0
 #: The connections that stay free if two workers count at the same time, and then both start jobs.
 SPARE = 4
-#: At the first count, workers that start together have yet to open some of their own connections.
+#: At the first count after a pause, other processes that start at the same time have yet to connect.
 STARTING_SPARE = 8
 
 _CHECK_S = 0.2
@@ -45,7 +46,10 @@ Connect = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
 class Headroom:
     """Admits isolated jobs in order. It counts in a thread, on the connection that ``connect`` lends it."""
 
-    def __init__(self, pool: Pool, reports: Reports, connect: Connect, *, processes: int) -> None:
+    def __init__(
+        self, pool: Pool, reports: Reports, connect: Connect, *, processes: int, is_first: bool
+    ) -> None:
+        self._is_first = is_first
         self._pool = pool
         self._connect = connect
         self._reports = reports
@@ -54,7 +58,7 @@ class Headroom:
         self._waiters: deque[Run] = deque()
         self._jobs: list[Run] = []  # In order of admission.
         self.reserved = 0
-        self._ceiling = math.inf
+        self._ceiling = self._last_ceiling = math.inf  # The second leaves only LAST_CONNECTIONS.
         self._is_at_high_water = False  # Otherwise the ceiling may only be leaving room for other workers.
         self._counted_at = -math.inf
         self._counting_since: float | None = None
@@ -93,25 +97,33 @@ class Headroom:
         with self._changed:
             if not self._applies():
                 return math.inf
-            self._count_if_due(WAITING_INTERVAL_S if self._jobs else QUIET_INTERVAL_S)
-            return max((self._ceiling - self.reserved) / count, self._is_owed_a_job(queue))
+            self._count_if_due(WAITING_INTERVAL_S)
+            has_one = self._is_guaranteed(queue) or self._fits(count, queue)
+            return max((self._ceiling - self.reserved) / count, has_one)
 
     def _applies(self) -> bool:
         return self._pool.is_direct is not False and not self._pool.budget.is_configured
 
-    def _is_owed_a_job(self, queue: str) -> bool:
-        return all(run.expects_result for run in self._jobs if run.job.queue == queue)
+    def _is_guaranteed(self, queue: str) -> bool:
+        """Return whether a queue's next job starts whatever the count."""
+        jobs = self.list_jobs(queue)
+        return all(run.expects_result for run in jobs) if jobs else self._is_first
+
+    def _fits(self, count: int, queue: str) -> bool:
+        ceiling = self._ceiling if self.list_jobs(queue) else max(self._ceiling, self._last_ceiling)
+        return self.reserved + count <= ceiling
 
     def _may_start(self, count: int, run: Run) -> bool:
         if not self._applies():
             return True
-        if self._is_owed_a_job(run.job.queue):
+        queue = run.job.queue
+        if self._is_guaranteed(queue):
             self._count_if_due(QUIET_INTERVAL_S)  # This keeps the reports from filling their pipe.
             return True
-        return self._waiters[0] is run and self._has_room(count)
+        return (self._waiters[0] is run or not self.list_jobs(queue)) and self._has_room(count, queue)
 
-    def _has_room(self, count: int) -> bool:
-        fits = self.reserved + count <= self._ceiling
+    def _has_room(self, count: int, queue: str) -> bool:
+        fits = self._fits(count, queue)
         self._count_if_due(BUSY_INTERVAL_S if fits else WAITING_INTERVAL_S)
         now, since = time.monotonic(), self._counting_since
         if since is not None and now - self._counted_at > MAX_AGE_S and now - since < COUNT_WAIT_S:
@@ -131,12 +143,13 @@ class Headroom:
     def _update(self) -> None:
         try:
             limits = self._count()
-            ceiling, self._is_at_high_water = self._find_ceiling(limits), find_room(limits) < MINIMUM
+            ceilings, self._is_at_high_water = self._find_ceilings(limits), find_room(limits) < MINIMUM
         except Exception as error:  # A job that needs the database reports the error itself.
             self._is_at_high_water = is_server_full(error)
-            ceiling = 0 if self._is_at_high_water else math.inf
+            ceilings = (0, 0) if self._is_at_high_water else (math.inf, math.inf)
         with self._changed:
-            self._ceiling, self._counted_at, self._counting_since = ceiling, time.monotonic(), None
+            self._ceiling, self._last_ceiling = ceilings
+            self._counted_at, self._counting_since = time.monotonic(), None
             self._changed.notify_all()
 
     def _count(self) -> list[Limit]:
@@ -150,14 +163,15 @@ class Headroom:
         self._owners = {backend: self._owners[backend] for backend in backends & self._owners.keys()}
         return limits
 
-    def _find_ceiling(self, limits: list[Limit]) -> float:
+    def _find_ceilings(self, limits: list[Limit]) -> tuple[float, float]:
         """Return how many connections jobs may reserve: those that their processes have, plus the room."""
         if not limits:
-            return math.inf
+            return math.inf, math.inf
         # A connection that no job has reserved, such as that of a task's thread, counts as another client's.
         held = Counter(self._owners.values())
         own = len(held) + min(sum(count > 1 for count in held.values()), self.reserved - len(self._jobs))
         free = min(capacity - used for capacity, used in limits)
-        spare = STARTING_SPARE if self._counted_at == -math.inf else SPARE
-        share = math.ceil((free - spare) * WORKER_SHARE / self._processes)
-        return own + min(find_room(limits), max(share, MINIMUM))
+        is_starting = time.monotonic() - self._counted_at > MAX_AGE_S
+        spare, last = (STARTING_SPARE, STARTING_SPARE) if is_starting else (SPARE, LAST_CONNECTIONS)
+        share = math.ceil(max(free - spare, 0) * WORKER_SHARE / self._processes)
+        return own + min(find_room(limits), share), own + free - last

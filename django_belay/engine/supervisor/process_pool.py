@@ -117,6 +117,7 @@ class ProcessPool:
         self._failed_starts = 0
         member.state = "ready"
         member.ready_since = time.monotonic()
+        member.send({"t": "position", "n": member.position})  # It claims only after its "inherited" message.
         old = member.replaces
         member.replaces = None
         if old is not None and old in self.members:

@@ -327,6 +327,8 @@ class WorkerProcess:
             case {"t": "hold", "on": is_on}:
                 self.producer.set_paused(is_on)
                 self.in_place_waits.set_paused(is_on)
+            case {"t": "position", "n": position}:
+                self._services.hooks.set_position(position)
             case {"t": "inherited", "q": counts}:
                 self.slots.inherit(counts)
             case {"t": "drain"}:

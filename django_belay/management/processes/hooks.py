@@ -41,6 +41,7 @@ def worker_hooks(job_connections: JobConnections) -> Hooks:
         around_async=partial(OwnSyncThread, job_connections),
         around_process=job_connections.reserve_for_process,
         get_process_limit=job_connections.get_process_limit,
+        set_position=job_connections.set_position,
         before_process=job_connections.reports.share,
     )
 

@@ -30,13 +30,14 @@ def make_isolated(*, is_task=True, queue="q"):
 
 
 class Worker:
-    def __init__(self, stack):
+    def __init__(self, stack, position):
         self._stack = stack
         with (
             patch.object(connections, "create_connection", connections.create_connection),
             ThreadPoolExecutor(1) as thread,
         ):
             self.manager = thread.submit(JobConnections, processes=1, logs_budget=False).result()
+        self.manager.set_position(position)
         self.manager._bind(Mock(alias="default", vendor="postgresql"))
         self.gate = self.manager._get_headroom()
 
@@ -91,7 +92,7 @@ def plan(postgres_server, monkeypatch):
             monkeypatch.setattr(headroom, name, 600)
         yield SimpleNamespace(
             connect=lambda count: [connect() for _ in range(count)],
-            worker=lambda: Worker(stack),
+            worker=lambda position=0: Worker(stack, position),
             settle=settle,
             counter=counter,
         )
@@ -103,7 +104,7 @@ def test_jobs_fill_the_room_and_one_always_starts(plan):
     for total, is_task, expected in [
         (4, True, 4),
         (4, False, 2),
-        (14, True, 2),
+        (14, True, 1),
         (17, False, 1),
         (20, True, 1),
     ]:
@@ -119,6 +120,17 @@ def test_each_queue_runs_one_job_on_a_full_server(plan):
     assert worker.start(queue="video") == 1
     assert (worker.get_limit(queue="video"), worker.get_limit(queue="mail")) == (1, 1)
     assert worker.start(queue="mail") == 1
+
+
+@pytest.mark.parametrize(("used", "expected"), [(17, 1), (18, 0)])
+def test_only_the_first_process_takes_the_last_connections(plan, used, expected):
+    plan.connect(used - 1)
+    worker = plan.worker(position=1)
+    assert (
+        worker.start(1) == worker.start(1) == 0
+    )  # The first count leaves room to processes that are starting.
+    worker.gate._update()
+    assert worker.get_limit() == worker.start() == expected
 
 
 def test_job_of_an_idle_queue_passes_those_that_wait(plan):
@@ -152,7 +164,7 @@ def test_only_a_chosen_budget_stops_an_idle_queue(plan, settings, configured, ex
 
 def test_count_opens_a_connection_if_the_storage_is_elsewhere(plan, monkeypatch):
     [counting] = plan.connect(1)
-    plan.connect(12)
+    plan.connect(6)
     monkeypatch.setattr(job_connections, "_holds_jobs", lambda _: False)
     monkeypatch.setattr("django_belay.db.connect.open_connection", lambda *_: counting)
     assert plan.worker().start() == 2
