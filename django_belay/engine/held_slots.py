@@ -3,6 +3,8 @@
 Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held.
 The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
 parks them all, because its replacement cannot.
+
+As with any wait in place, a run also parks if another job is waiting for its database connection.
 """
 
 from __future__ import annotations
@@ -81,6 +83,12 @@ class HeldSlots:
             return None
         first = max(runs, key=held.__getitem__)
         return first if held[first].can_park else None
+
+    def free_scarce_resource(self) -> None:
+        """Park the first of the runs whose connection another job is waiting for."""
+        held = self._held.copy()
+        if runs := [run for run, hold in held.items() if hold.can_park and run.holds_scarce_resource()]:
+            self.park(max(runs, key=held.__getitem__))
 
     def park_all(self) -> None:
         for run, hold in self._held.copy().items():

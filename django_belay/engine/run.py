@@ -66,7 +66,7 @@ class Resource:
         return False
 
     def is_scarce(self) -> bool:
-        """Return whether another job would have to wait for such a resource. Any thread may ask."""
+        """Return whether another job is waiting for such a resource. Any thread may ask."""
         return False
 
     def prepare_to_stop(self) -> None:
@@ -282,6 +282,10 @@ class Run:
         """Raise the interrupt that is pending, if any."""
         if self.pending is not None:
             raise self.pending
+
+    def holds_scarce_resource(self) -> bool:
+        """Return whether another job is waiting for something that parking would free. Any thread may ask."""
+        return any(resource.is_scarce() for resource in list(self.resources.values()))
 
     def list_timed_steps(self) -> list[Run]:
         """Return the runs of the steps with a timeout that the calling thread is in, outermost first."""

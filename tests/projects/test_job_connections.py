@@ -215,3 +215,42 @@ def test_a_job_gets_a_working_connection_from_djangos_pool(project):
     first = project.python("in_thread.enqueue(); print(backend.enqueue().result(timeout=60))")
     project.sql("SELECT pg_terminate_backend(%s, 5000)", first)
     assert project.python("print(backend.enqueue().result(timeout=60))") != first
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("wait", "other_threads"), [("call_api()", 0), ("call_api()", 1), ("ctx.wait_signal('never')", 0)]
+)
+def test_waits_in_place_give_djangos_pool_to_a_job_that_needs_it(project, wait, other_threads):
+    project.create(
+        f"""
+        import threading
+        from django_belay import step
+
+        @step(max_attempts=2, backoff=[500], wait_in_place=600)
+        def call_api():
+            raise ConnectionError
+
+        @job(queue="sync", wait_in_place=600)
+        def sync(ctx, threads):
+            for _ in range(threads):  # It never returns its connection.
+                thread = threading.Thread(target=query, args=["SELECT 1"])
+                thread.start()
+                thread.join()
+            note(query("SELECT 1"))
+            {wait}
+
+        @job
+        def receipt():
+            return query("SELECT 1")
+        """,
+        'DATABASES["default"]["OPTIONS"]["pool"] = {"timeout": 600}',
+        QUEUES={"default": 10, "sync": 10},
+    )
+    count = 4 - other_threads
+    project.python(f"sync.enqueue_many([dict(threads={other_threads})] + [dict(threads=0)] * {count - 1})")
+    project.start_worker()
+    project.until(lambda: len(project.notes()) == count)
+    project.python("receipt.enqueue()")
+    project.until(lambda: project.sql("SELECT id FROM belay_jobs WHERE state = 'succeeded'"))
+    assert project.sql("SELECT id FROM belay_jobs WHERE state = 'running'"), "More jobs parked than necessary."

@@ -19,3 +19,18 @@ def test_one_process_may_wait_for_the_connections_of_threads():
     assert budget.count_room(2, 0) == 2
     budget.in_use = 4
     assert (budget.count_room(2, 0), budget.count_room(2, 2)) == (1, 0)
+
+
+def test_full_budget_has_no_waiters_until_a_job_asks():
+    budget, waiting = Budget("default", shares=1, configured=None, pool_size=1, logs=False), threading.Event()
+    budget.on_wait = waiting.set
+    budget.acquire(None, wait=True)
+    assert not budget.has_waiters()
+    assert not waiting.is_set()
+    job = threading.Thread(target=lambda: budget.acquire(None, wait=True), daemon=True)
+    job.start()
+    assert waiting.wait(5)
+    assert budget.has_waiters()
+    budget.release()
+    job.join(5)
+    assert not budget.has_waiters()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
@@ -38,6 +38,9 @@ class JobConnections:
 
     Only job threads share a budget. Nothing would return the connection of any other thread, such as one
     that a job starts, so those stay open, and are replaced only once they no longer work.
+
+    Attributes:
+        on_wait: Called when a job has begun to wait for a connection.
     """
 
     def __init__(self, *, processes: int, logs_budget: bool) -> None:
@@ -49,6 +52,7 @@ class JobConnections:
         self._headroom: Headroom | None = None
         self._lock = threading.Lock()
         self.reports = Reports()
+        self.on_wait: Callable[[], None] = lambda: None
         watch_new_connections(self._bind)
         for connection in connections.all(initialized_only=True):
             connection.close()
@@ -168,13 +172,15 @@ class JobConnections:
             name: (entry["ENGINE"], entry["HOST"], entry["PORT"])
             for name, entry in connections.settings.items()
         }
-        return Budget(
+        budget = Budget(
             alias,
             shares=self._processes * list(servers.values()).count(servers[alias]),
             configured=conf.get().job_connections,
             pool_size=django_pool_size(connections.settings[alias]),
             logs=self._logs_budget,
         )
+        budget.on_wait = lambda: self.on_wait()  # The first budgets are created before it is set.
+        return budget
 
 
 def _count_connections(run: Run) -> int:

@@ -139,7 +139,7 @@ class Binding:
             )
 
     def is_scarce(self) -> bool:
-        """Return whether the connection counts against a budget that is full."""
+        """Return whether another job is waiting for a connection that releasing this one would free."""
         return False
 
     def release(self) -> None:

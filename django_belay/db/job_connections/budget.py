@@ -38,6 +38,9 @@ class Budget:
         shares: The number of processes and aliases that divide this worker's part of the server.
         configured: The ``JOB_CONNECTIONS`` setting, which replaces the derived limit and ``HIGH_WATER``.
         pool_size: The size of Django's pool, if the database has one.
+
+    Attributes:
+        on_wait: Called when a job has begun to wait.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Budget:
         self._limit = self._limit_for(DEFAULT_CAPACITY)
         self._lock = threading.Lock()
         self._waiters: deque[threading.Event] = deque()
+        self.on_wait: Callable[[], None] = lambda: None
         self.in_use = 0
         self._reserved = 0
         self._warned_at = -math.inf
@@ -86,9 +90,8 @@ class Budget:
         allowed = MINIMUM if free >= LAST_CONNECTIONS else 1
         return min(self.in_use, opened) <= allowed or bool(self._configured)
 
-    def is_full(self) -> bool:
-        """Return whether a job is waiting for a connection, or the next one would have to."""
-        return bool(self._waiters) or not self._has_room(1) or self.in_use >= self._pool_size
+    def has_waiters(self) -> bool:
+        return bool(self._waiters)
 
     def note_full(self) -> None:
         """Lower the limit to the connections in use. It then grows by one per second."""
@@ -174,6 +177,7 @@ class Budget:
         with self._lock:
             self._waiters.append(wakeup)
         try:
+            self.on_wait()
             while not (run and run.pending) and time.monotonic() - started < timeout_s:
                 with self._lock:
                     if (self._waiters[0] is wakeup or self._is_below_minimum()) and take():

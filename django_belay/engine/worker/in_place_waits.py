@@ -43,7 +43,7 @@ class InPlaceWaits:
     """The runs of a worker process that are waiting in place. Each keeps its lease and its slot.
 
     One storage call checks them all, as often as the claim loop would look for them if they were parked. A run
-    waits only while another job could still start in its queue, so that no job needs its slot or connections.
+    waits only while another job could still start in its queue, and no job is waiting for its connection.
 
     Attributes:
         has_room: Returns whether a queue has a free slot.
@@ -100,7 +100,7 @@ class InPlaceWaits:
             self._changed.set()
 
     def park_if_full(self) -> None:
-        """If the next job would need the slot or connection of a waiting run, park the one with the shortest history."""
+        """If other jobs need the slot or connection of a waiting run, park the one with the shortest history."""
         if blocking := [entry for entry in list(self._entries) if self._is_blocking(entry.run)]:
             _resolve([min(blocking, key=lambda entry: entry.records)], False)
 
@@ -158,12 +158,12 @@ class InPlaceWaits:
                 parking.append(entry)
             elif index in signalled or (entry.is_due and entry.until <= checked_at):
                 _resolve([entry], True)
-            elif _holds_scarce_resource(run) or (not entry.is_due and entry.until <= monotonic()):
+            elif run.holds_scarce_resource() or (not entry.is_due and entry.until <= monotonic()):
                 parking.append(entry)
         return parking
 
     def _is_blocking(self, run: Run) -> bool:
-        return not self.has_room(run.job.queue) or _holds_scarce_resource(run)
+        return not self.has_room(run.job.queue) or run.holds_scarce_resource()
 
     def _may_continue(self, run: Run) -> bool:
         """Return whether a run may continue without a claim, which is where pauses and shared limits apply."""
@@ -171,10 +171,6 @@ class InPlaceWaits:
         is_served = queue in queues.served and queue not in queues.paused
         is_stopped = self._is_paused or self.is_closed or run.is_interrupted
         return is_served and not (is_stopped or queues.served[queue].limits.is_limited)
-
-
-def _holds_scarce_resource(run: Run) -> bool:
-    return any(resource.is_scarce() for resource in list(run.resources.values()))
 
 
 def _get_park_request(run: Run) -> Awaiting:

@@ -170,6 +170,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         spawn_isolated=partial(spawn, isolated) if processes.CAN_FORK else None,
         fork_server=_receive_socket(channel) if overrides.receives_fork_server else None,
     )
+    job_connections.on_wait = process.in_place_waits.park_if_full
 
     def on_sigterm(_number: int, _frame: FrameType | None) -> None:
         # Use another thread, because the interrupted main thread may hold a lock that shutdown needs.

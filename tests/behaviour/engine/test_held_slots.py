@@ -12,7 +12,7 @@ from django_belay import current_step, step
 from django_belay.contract.admission import Limits, Rate
 from django_belay.engine.held_slots import HeldSlots, Hold
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.run import current_run
+from django_belay.engine.run import Resource, current_run
 from django_belay.exceptions import StepTimeout
 from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
@@ -76,6 +76,31 @@ def test_waits_hold_half_of_the_slots_only_while_other_jobs_are_due(make_child, 
     worker.wait_for_claim_loop()
     eventually(lambda: Counter(map(worker.state, waiting)) == {"running": 3, "ready": 2})
     release.set()
+
+
+@pytest.mark.parametrize("function", [backs_off, backs_off_in_tasks, is_throttled, is_throttled_in_tasks])
+def test_wait_parks_when_another_job_needs_its_connection(make_child, function):
+    worker = make_child(function, step_defaults=LONG, rates=RATES)
+    waiting, held = [worker.add() for _ in range(2)], worker.bench.services.held_slots._held
+    worker.start()
+    eventually(lambda: len(held) == 2)
+    run = eventually(lambda: next(iter(held.copy()), None))
+    run.resources["connection"] = Mock(Resource, is_scarce=lambda: True, is_in_transaction=lambda: False)
+    eventually(lambda: worker.state(run.job.id) == "ready")
+    assert Counter(map(worker.state, waiting)) == {"ready": 1, "running": 1}
+    assert worker.bench.storage.get_job(run.job.id).attempt == 0
+
+
+def test_one_run_that_can_park_frees_a_connection(clock):
+    slots, runs = HeldSlots(), [Mock() for _ in range(4)]
+    runs[3].holds_scarce_resource.return_value = False
+    for served, run in enumerate(runs):
+        slots.set_held(run, Hold(served != 2, served, clock.now()))
+    slots.free_scarce_resource()
+    assert list(slots._held) == [runs[0], runs[2], runs[3]]
+    for _ in range(2):
+        slots.free_scarce_resource()
+    assert list(slots._held) == runs[2:]
 
 
 def test_draining_process_leaves_held_slots_to_its_replacement(make_child):

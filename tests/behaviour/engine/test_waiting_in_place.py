@@ -323,7 +323,7 @@ def test_run_gives_its_slot_to_other_jobs(start, options):
 def test_run_with_the_shortest_history_gives_way():
     waits = InPlaceWaits(Services(storage=None, clock=None, registry=None))
     waits.has_room = lambda queue: True
-    run = mock.Mock(is_interrupted=False, resources={}, **{"job.queue": "default"})
+    run = mock.Mock(is_interrupted=False, holds_scarce_resource=lambda: False, **{"job.queue": "default"})
     results = [waits.add(run, None, LONG_S, LONG_S, records) for records in (20, 10, 30)]
     waits.has_room = lambda queue: False
     waits.park_if_full()

@@ -15,7 +15,7 @@ from django_belay.engine.held_slots import Hold
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
 
-#: How often a wait checks whether the job has been cancelled or the worker is stopping.
+#: How often a wait checks whether the job has been cancelled, the worker is stopping or its connection is needed.
 CHECK_INTERVAL_S = 0.5
 
 
@@ -66,10 +66,15 @@ class StepWait:
             left_s = deadline - time.monotonic()
 
     def _must_stop(self) -> bool:
-        """Return whether the run or the worker is stopping. As before a step, this can raise an ``Interrupt``."""
+        """Return whether the run or the worker is stopping. As before a step, this can raise an ``Interrupt``.
+
+        If another job needs a connection, also ask one waiting run to park, which may be this one.
+        """
         attempt = self.attempt
         with attempt.run.engine():
             attempt.steps.check_status()
+            if attempt.run.holds_scarce_resource():
+                attempt.services.held_slots.free_scarce_resource()
         waits = attempt.services.in_place_waits
         is_shutting_down = waits is not None and waits.is_closed
         return is_shutting_down or attempt.steps.is_cancel_requested or attempt.calls.stop is not None
