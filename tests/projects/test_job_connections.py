@@ -253,4 +253,6 @@ def test_waits_in_place_give_djangos_pool_to_a_job_that_needs_it(project, wait, 
     project.until(lambda: len(project.notes()) == count)
     project.python("receipt.enqueue()")
     project.until(lambda: project.sql("SELECT id FROM belay_jobs WHERE state = 'succeeded'"))
-    assert project.sql("SELECT id FROM belay_jobs WHERE state = 'running'"), "More jobs parked than necessary."
+    assert project.sql("SELECT id FROM belay_jobs WHERE state = 'running'"), (
+        "More jobs parked than necessary."
+    )
