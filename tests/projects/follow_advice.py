@@ -5,7 +5,6 @@ meets an outage that begins at its last remote call and outlasts its attempts.
 """
 
 import importlib
-import io
 import json
 import re
 import shlex
@@ -14,28 +13,12 @@ from contextlib import suppress
 from typing import Any
 from unittest import mock
 
-from django.core.management import call_command
+from tests.advice import manage, read_advice
 
 samples: Any = importlib.import_module("run")
 requests: Any = importlib.import_module("requests")
 
-#: What only a person knows: the steps of these programs that undo earlier work, and that nothing was deployed.
-UNTRUE = re.compile(r"If .*\b(destroy|release)\b.* undid nothing|If a deployment caused")
-
-
-def manage(*arguments: str) -> str:
-    output = io.StringIO()
-    call_command(*arguments, stdout=output, stderr=io.StringIO())
-    return output.getvalue()
-
-
-def read_advice(job_id: int) -> tuple[str, list[str]]:
-    """Return the first command whose condition holds, with its comments. Without one, return the explanation."""
-    text = manage("belay_jobs", "show", str(job_id)).partition("\nDetails:")[0]
-    for comments, command in re.findall(r"((?:^  #.*\n)+)  python manage\.py (.*)", text, re.M):
-        if not UNTRUE.search(comments):
-            return comments, shlex.split(command)
-    return text, []
+UNDOING_STEPS = ("destroy", "release")
 
 
 def without_serials(value: object) -> str:
@@ -95,10 +78,10 @@ class Bench(samples.Bench):
         from django_belay import get_job
 
         self.explanation = manage("belay_jobs", "show", str(run["job"]))
-        told, command = read_advice(run["job"])
+        told, command = read_advice(run["job"], UNDOING_STEPS)
         if command[:2] == ["belay_jobs", "show"]:  # Another job must finish first.
-            self.execute(read_advice(int(command[2]))[1])
-            told, command = read_advice(run["job"])
+            self.execute(read_advice(int(command[2]), UNDOING_STEPS)[1])
+            told, command = read_advice(run["job"], UNDOING_STEPS)
         run["advice"] = told + shlex.join(command)
         if not command:
             return "code must change" if "code must change" in told else "NO ADVICE"

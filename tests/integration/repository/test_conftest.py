@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests import selection, suites
-from tests.affected import AFFECTED_SUITES
+from tests.affected import AFFECTED_SUITES, affects
 from tests.mutations.protections import PROTECTIONS
 from tests.prerequisites import ROOT
 from tests.unit.test_references import read_conformance
@@ -96,14 +96,33 @@ def test_affected_runs_follow_committed_uncommitted_and_new_files(tmp_path, monk
     git("commit", "--allow-empty", "--message=Start")
     git("branch", "base")
     assert change("CHANGELOG.md") == []
-    assert change("django_belay/contrib/celery/beat.py") == ["celery"]
+    assert change("django_belay/contrib/celery/beat.py") == ["processes", "celery"]
     git("add", ".")
     git("commit", "--message=Change")
-    assert change("django_belay/static/admin.css") == ["celery", "browser"]
+    assert change("django_belay/static/admin.css") == ["processes", "celery", "browser"]
     git("add", ".")
     module = "tests/projects/test_new.py"
-    assert change(module) == ["celery", "browser", module, f"{module}, reversed"]
+    assert change(module) == ["processes", "celery", "browser", module, f"{module}, reversed"]
     assert set(suites.SUITES) - set(change("django_belay/unknown.py")) == {"quick"}
+
+
+@pytest.mark.parametrize(
+    ("path", "suite"),
+    [
+        ("docs/patterns/saga.md", "projects"),
+        ("docs/patterns/progress-bar.md", "browser"),
+        ("django_belay/explanation/headlines.py", "projects"),  # The advice on the sample programs.
+        # The jobs of every release must resume.
+        ("django_belay/contrib/celery/bridge.py", "processes"),
+        ("django_belay/db/outbox/__init__.py", "processes"),
+        ("django_belay/engine/durable/attempt.py", "processes"),
+        ("django_belay/records/reserved.py", "processes"),
+        ("django_belay/storage/journal/legacy/client.py", "processes"),
+        ("django_belay/storage/postgres/store.py", "processes"),
+    ],
+)
+def test_change_selects_the_suite_that_covers_it(path, suite):
+    assert affects(path, suite)
 
 
 def test_rules_name_existing_files_and_suites():

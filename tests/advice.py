@@ -1,0 +1,27 @@
+"""Read the advice of ``belay_jobs show`` as a person would."""
+
+import io
+import re
+import shlex
+from collections.abc import Collection
+
+from django.core.management import call_command
+
+
+def manage(*arguments: str) -> str:
+    output = io.StringIO()
+    call_command(*arguments, stdout=output, stderr=io.StringIO())
+    return output.getvalue()
+
+
+def read_advice(job_id: int, undoing_steps: Collection[str]) -> tuple[str, list[str]]:
+    """Return the first command whose condition holds, with its comments. Without one, return the explanation.
+
+    Only a person knows which steps have undone earlier work, and that nothing was deployed.
+    """
+    untrue = ["If a deployment caused", *(rf"If .*\b{name}\b.* undid nothing" for name in undoing_steps)]
+    text = manage("belay_jobs", "show", str(job_id)).partition("\nDetails:")[0]
+    for comments, command in re.findall(r"((?:^  #.*\n)+)  python (?:-m \S+|\S+) (.*)", text, re.M):
+        if not re.search("|".join(untrue), comments):
+            return comments, shlex.split(command)
+    return text, []
