@@ -187,7 +187,7 @@ def test_compaction_does_not_leak_file_descriptors(root: str) -> None:
         compact(journal, now_ms=history.now, retention=INFINITY)
 
         def count_descriptors() -> int:
-            return len(os.listdir("/proc/self/fd"))
+            return len(os.listdir("/dev/fd"))
 
         gc.collect()  # Close any files left over from earlier tests.
         before = count_descriptors()
@@ -363,7 +363,7 @@ def test_failure_after_updating_current_poisons_journal(
         journal.append([history.draw(journal.state)])
     last = dump_state(journal.state)
     gc.collect()  # Close any files left over from earlier tests.
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = len(os.listdir("/dev/fd"))
 
     def fail(*args: object) -> None:
         raise fault
@@ -373,7 +373,7 @@ def test_failure_after_updating_current_poisons_journal(
         with pytest.raises((JournalError, KeyboardInterrupt)):
             compact(journal, now_ms=history.now, retention=INFINITY)
     assert journal.tail.poisoned
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(os.listdir("/dev/fd")) == descriptors
     with pytest.raises(JournalError) as caught:
         journal.append([history.draw(journal.state)])
     assert caught.value.refusal in ("mutation_not_admitted", "poisoned")

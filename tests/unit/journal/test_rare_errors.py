@@ -373,6 +373,7 @@ def test_missing_source_segments(root: Path, monkeypatch: pytest.MonkeyPatch) ->
         journal.append([History(seed=31).draw(journal.state)])
 
 
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="It opens a directory through /proc.")
 @pytest.mark.parametrize("damaged", ["renamed_candidate_mismatch", "published_candidate_mismatch"])
 def test_base_damaged_after_it_was_checked(root: Path, monkeypatch: pytest.MonkeyPatch, damaged: str) -> None:
     real = compaction_module._check_untouched

@@ -98,7 +98,8 @@ def is_capturing() -> bool:
 
 def bypass_handlers(logger: logging.Logger) -> logging.Logger:
     """Return a stand-in for a logger that takes ``INFO`` records, and passes them only to the run's log."""
-    stand_in = _subclass(type(logger))(logger.name)
+    base: type = type(logger)
+    stand_in = _subclass(base)(logger.name)
     stand_in.level, stand_in.filters, stand_in.disabled = logging.INFO, logger.filters, logger.disabled
     return stand_in
 
