@@ -102,3 +102,46 @@ def test_jobs_finish(project, previous_source, older):
             assert owner_pid(project.path / "journal") == owner.pid
         finally:
             owner.terminate()
+
+
+PAYMENT = """
+    UNDO = False
+    from django_belay import current_step, patched, step
+    from django_belay.testing import drain
+
+    @step
+    def refund(result):
+        note(f"refund {result}")
+
+    @step(undo=refund if UNDO else None, undo_unfinished=UNDO)
+    def charge():
+        note(current_step().idempotency_key)
+        if not Path("answer").exists():
+            raise TimeoutError
+
+    @job(max_attempts=4, backoff=[0])
+    def buy():
+        if Path("guard").exists() and patched("screen"):
+            step(note)("screen")
+        charge()
+"""
+
+
+@pytest.mark.parametrize("has_undo", [False, True])
+@pytest.mark.parametrize("first", ["previous", "current"])
+def test_unanswered_call_keeps_its_key_between_releases(project, previous_source, first, has_undo):
+    sources = [previous_source, ROOT][:: 1 if first == "previous" else -1]
+    project.create(PAYMENT.replace("UNDO = False", f"UNDO = {has_undo}"))
+    project.python("buy.enqueue()")
+    for turn, source in enumerate(sources * 2):
+        project.environment["PYTHONPATH"] = str(source)
+        if source == ROOT and (turn > 1 or (turn and has_undo)):  # The history shows that the call has begun.
+            project.write("guard")
+        if turn == 3:
+            project.write("answer")
+        code = "from shop.jobs import *; drain(limit=1, with_scheduled=True); print(client.__file__)"
+        assert project.manage("shell", "-v0", "-c", code).stdout.startswith(str(source))
+    assert project.notes() == project.notes()[:1] * 4
+    assert (
+        project.python("print([one.name for one in get_job(1).steps()])") == "['$patch:screen', 'charge#1']"
+    )

@@ -160,4 +160,25 @@ PROTECTIONS: Final = (
         "",
         "tests/behaviour/engine/test_backlog.py::test_slot_is_refilled_during_another_claim[postgres]",
     ),
+    Protection(
+        "idempotency key of a moved call",
+        "engine/durable/calls/step_call.py",
+        "calls.keys.note_call(name, outer, self._digest)",
+        "pass",
+        "tests/integration/api/test_idempotency_keys.py::test_unguarded_addition",
+    ),
+    Protection(
+        "guard ahead of a call that has begun",
+        "engine/durable/calls/matching.py",
+        " or self.keys.has_unreached(parent)",
+        "",
+        "tests/integration/api/test_idempotency_keys.py::test_guard_is_false_for_a_job_that_has_begun_the_next_call",
+    ),
+    Protection(
+        "one undo for a moved call",
+        "records/compensations.py",
+        "del latest[call]",
+        "pass",
+        "tests/integration/api/test_idempotency_keys.py::test_moved_call_is_undone_once",
+    ),
 )

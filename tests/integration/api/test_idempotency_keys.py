@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from django_belay import client, current_step, patched, step
+from django_belay import client, current_context, current_step, patched, step
 from django_belay.engine.durable.calls import keys
 from django_belay.exceptions import Cancel, Fail
 from django_belay.records.reserved import CALL_KEY
@@ -324,6 +324,16 @@ def test_handler_keeps_its_key_in_a_cleanup_job(clock):
     drain()
     rerun(clock, job("screen"))
     assert (sent(), done) == (["a1", "a1"], ["screen"])
+
+
+def test_asking_for_a_key_does_not_cancel_a_step_halfway():
+    @step
+    def cancel_and_charge():
+        client.cancel(current_context().id)
+        send("a")
+
+    unanswered.clear()
+    assert (start(lambda: cancel_and_charge()).refresh().state, sent()) == ("cancelled", ["a1"])
 
 
 def test_fork_has_new_keys():

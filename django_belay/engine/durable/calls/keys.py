@@ -144,7 +144,8 @@ def call_off_loop(function: Callable[[], None], hooks: Hooks) -> None:
 
     def call() -> None:
         try:
-            outcome.set_result(function())
+            function()
+            outcome.set_result(None)
         except BaseException as error:
             outcome.set_exception(error)
         finally:

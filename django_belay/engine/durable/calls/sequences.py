@@ -26,8 +26,8 @@ class StepInfo:
     Attributes:
         name: The call's name in the step history, such as ``charge#2``.
         attempt: The step's own attempt number, starting at 1.
-        idempotency_key: A key that is the same whenever this call runs again, and differs between calls,
-            jobs and forks. Outside a job, every call gets a random key.
+        idempotency_key: A key that is the same whenever this call runs again, even if a deployment moves it, and
+            differs between calls, jobs and forks. Outside a job, every call gets a random key.
     """
 
     name: str

@@ -1,0 +1,95 @@
+"""The write that precedes the use of an idempotency key: what it costs, and what happens if it fails."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from django_belay import current_step, step
+from django_belay.contract.outcome import Succeeded
+from django_belay.engine.durable.calls import keys
+from django_belay.engine.execution.runner import Runner
+from django_belay.exceptions import Unavailable
+from django_belay.records.reserved import CALL_KEY
+from django_belay.records.step_history import Header
+from django_belay.storage.base import Ack
+from tests.behaviour.engine.test_storage_calls import Recorder
+
+
+@pytest.fixture(autouse=True)
+def new_process(monkeypatch):
+    monkeypatch.setattr(keys, "asks_on_loop", {})
+
+
+def use_storage(driver, storage):
+    driver.bench.runner = Runner(replace(driver.bench.services, storage=storage))
+
+
+@pytest.mark.parametrize(
+    ("is_async", "asks", "writes"), [(False, False, 0), (False, True, 5), (True, False, 1), (True, True, 5)]
+)
+def test_writes_for_five_calls(driver, is_async, asks, writes):
+    def work():
+        return asks and current_step() == current_step()
+
+    @step
+    async def awork():
+        return work()
+
+    async def async_job():
+        return [await awork() for _ in range(5)]
+
+    calls = []
+    driver.deploy(async_job if is_async else lambda: [step(work)() for _ in range(5)])
+    use_storage(driver, Recorder(driver.store, calls))
+    assert driver.finish() == [asks] * 5
+    assert calls.count("put_step") == 5 + writes
+    assert driver.replay().agrees
+
+
+def test_key_is_withheld_during_an_outage(driver):
+    sent, outages = [], [Unavailable("down")]
+
+    class Flaky(Recorder):
+        def pinned_to(self, jobs):
+            return self
+
+        def put_step(self, *args, **kwargs):
+            if outages:
+                raise outages.pop()
+            return driver.store.put_step(*args, **kwargs)
+
+    charge = step(name="charge")(lambda: sent.append(current_step().idempotency_key))
+    use_storage(driver.deploy(lambda: charge(), ack_retry_s=0), Flaky(driver.store, []))
+    assert (driver.run().state, sent) == ("ready", [])
+    driver.finish()
+    assert len(sent) == 1
+
+
+def test_key_is_withheld_from_a_run_that_has_lost_its_lease(driver):
+    sent = []
+
+    @step
+    def charge():
+        driver.bench.write(Ack(lease=run.lease, outcome=Succeeded(b"null")))
+        sent.append(current_step())
+
+    run = driver.deploy(lambda: charge()).bench.prepare()
+    assert (driver.bench.runner.execute(run), sent) == (None, [])
+
+
+def test_claim_of_a_run_that_has_lost_its_lease_is_overwritten(driver):
+    sent = []
+
+    @step
+    def charge():
+        stale = {"claim": ["charge#1", "charge#1", "", "other arguments"]}
+        driver.record({f"{CALL_KEY}charge#1:1": Header().wrap(stale)})
+        sent.append(current_step().idempotency_key)
+        if len(sent) == 1:
+            raise TimeoutError
+
+    driver.deploy(lambda: charge()).run()
+    driver.deploy(lambda: [step(name="screen")(lambda: None)(), charge()]).finish()
+    assert sent == sent[:1] * 2
