@@ -17,6 +17,8 @@ from django.db.models.expressions import BaseExpression, Col, DatabaseDefault
 from django.db.models.fields.files import FieldFile
 from django.db.models.lookups import Lookup
 from django.db.models.query import RawQuerySet
+from django.db.models.query_utils import DeferredAttribute
+from django.db.models.signals import post_init
 from django.db.models.sql import Query
 from django.db.models.sql.where import ExtraWhere, NothingNode
 from django.forms import BaseModelForm
@@ -48,6 +50,18 @@ def unwrap_file(value: Any) -> object:
     if not isinstance(value, FieldFile):
         return value
     return value.name if vars(value)["_committed"] else value.file
+
+
+def is_deferrable(instance: Any, name: str) -> bool:
+    """Return whether a field's descriptor loads a missing value. That of django-money raises ``KeyError``."""
+    return isinstance(getattr(type(instance), name, None), DeferredAttribute)
+
+
+def customizes_loading(instance: Any) -> bool:
+    """Return whether code other than Django's runs when a query creates an instance of this model."""
+    cls = type(instance)
+    has_from_db = getattr(cls.from_db, "__func__", None) is not vars(Model)["from_db"].__func__
+    return has_from_db or cls.__init__ is not Model.__init__ or post_init.has_listeners(cls)
 
 
 def is_known(value: Any) -> bool:

@@ -18,6 +18,8 @@ Ranges: TypeAlias = list[list[Any]]
 
 #: Takes the place of a value that is not stored.
 OMITTED: Final = object()
+# Release 1.2 rejects a record with an unknown key, so later parts are stored in "unchanged", under no field's name.
+_ADDED: Final = "+"
 _DECODERS: Final[dict[str, Callable[[Any], object]]] = {
     "omitted": lambda _: OMITTED,
     "json": json.loads,
@@ -40,6 +42,9 @@ class InstanceFields:
         keys: The primary keys that a default such as ``uuid4`` gave them before the call, by field.
         changes: The values that they had afterwards, by field.
         unchanged: The hash of each omitted field that the step didn't set, but that has a callable default.
+        before: The hash of the value that each of ``changes`` replaced, by field. Some may be missing.
+        attributes: The names of the other attributes that the step reset, and of the fields that it then left unsaved.
+            Release 1.2 did not record them.
     """
 
     models: str = ""
@@ -47,13 +52,21 @@ class InstanceFields:
     keys: dict[str, Ranges] = field(default_factory=dict)
     changes: dict[str, Ranges] = field(default_factory=dict)
     unchanged: dict[str, str] = field(default_factory=dict)
+    before: dict[str, Ranges] = field(default_factory=dict)
+    attributes: Ranges | None = None
 
     def dumps(self) -> str:
-        return json.dumps({key: value for key, value in vars(self).items() if value}, separators=(",", ":"))
+        fields = dict(vars(self))
+        added = [fields.pop("before"), fields.pop("attributes")]
+        if self.attributes is not None:
+            fields["unchanged"] = {**self.unchanged, _ADDED: added}
+        return json.dumps({key: value for key, value in fields.items() if value}, separators=(",", ":"))
 
     @classmethod
     def loads(cls, text: str | bytes) -> InstanceFields:
-        return cls(**json.loads(text))
+        fields = json.loads(text)
+        before, attributes = fields.get("unchanged", {}).pop(_ADDED, ({}, None))
+        return cls(**fields, before=before, attributes=attributes)
 
 
 def encode_ranges(values: Iterable[tuple[int, object]], limit: int) -> Ranges | None:

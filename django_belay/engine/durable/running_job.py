@@ -198,6 +198,8 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
         return
     if sequence.parents:
         arguments.note_save(instance, update_fields)
+        if instance._state in attempt.calls.followed:
+            attempt.calls.followed[instance._state].note_save(instance, update_fields)
     elif created and not attempt.run.is_first:
         list_transactions = attempt.services.hooks.watch_transactions
         # In a transaction, the row may be new after all: an earlier run may have rolled it back.

@@ -31,7 +31,7 @@ from django_belay.engine.durable.calls.argument_checks import LostChange
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.keys import Keys
-from django_belay.engine.durable.calls.new_instances import Followed
+from django_belay.engine.durable.calls.restoration import Followed
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers

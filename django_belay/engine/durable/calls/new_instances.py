@@ -7,8 +7,8 @@ A later run loads a saved instance again, but creates a new one without whatever
     publish(team)   # The record has the status, or a later save() would overwrite it.
 
 A run therefore follows an instance from the first step that receives it unsaved. Each call records the fields that it
-changed, and a replay sets them without a query. A secret, large or unknown value is omitted, and becomes a deferred
-field, which Django loads from the row on access. If neither is possible, the job gets a warning.
+changed, and a replay sets them, as ``restoration.py`` describes. A secret, large or unknown value is omitted, and is
+loaded from the row instead. If there is no row, the job gets a warning.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.encryption import decrypt, encrypt, is_encrypted
-from django_belay.engine.durable.history import model_fields
-from django_belay.engine.durable.history.arguments import SCALARS, Argument
+from django_belay.engine.durable.calls.restoration import Followed, Restoration, hash_column
+from django_belay.engine.durable.history import change_tracking, model_fields
+from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import describe, fingerprint, is_model
 from django_belay.engine.durable.history.model_fields import ADDING, DATABASE, get_names
 from django_belay.exceptions import InvalidInput
@@ -47,22 +47,6 @@ MAX_FIELD_BYTES: Final = 16_384
 #: The record of a call whose changes could not be stored.
 LOST: Final = ""
 _CURE: Final = "Create and save the instance in one step, and return its primary key."
-
-
-@dataclass(slots=True)
-class Followed:
-    """What a run knows about a new instance.
-
-    Attributes:
-        is_restored: Whether a replay has changed it.
-        replaced_key: The generated key that it had before it got that of an earlier run.
-        omitted: The step that set each field which a replay has not restored, while there is no row to load it from.
-    """
-
-    identity: str
-    is_restored: bool = False
-    replaced_key: object = None
-    omitted: dict[str, str] = field(default_factory=dict)
 
 
 def select_instances(attempt: Attempt, values: Iterable[Any]) -> dict[str, Argument]:
@@ -90,11 +74,7 @@ def find_new_instances(attempt: Attempt, step: str, arguments: Mapping[str, Argu
 
 
 class NewInstances:
-    """The new instances in the arguments of one call.
-
-    Attributes:
-        deferred: Each instance whose omitted fields a replay has left to Django, and their names.
-    """
+    """The new instances in the arguments of one call."""
 
     def __init__(
         self, attempt: Attempt, step: str, arguments: Mapping[str, Argument], instances: list[Any]
@@ -107,9 +87,12 @@ class NewInstances:
             models=fingerprint(",".join(one._meta.model_name for one in instances)),
             data=fingerprint(";".join(one.identity for one in self._followed)),
         )
-        self.deferred: list[tuple[Any, list[str]]] = []
+        self._unfinished: Restoration | None = None
         self.has_changes = False
         self._before: list[dict[str, Any]] = []
+        self._had_row: list[bool] = []
+        self._saves: list[int] = []
+        self._attributes: dict[int, change_tracking.Attributes] = {}
         self.has_restored = any(one.is_restored for one in self._followed)
         if self.has_restored:
             self._replace_foreign_keys()
@@ -127,6 +110,8 @@ class NewInstances:
 
     def _follow(self) -> None:
         for instance, followed in zip(self._instances, self._followed, strict=True):
+            if not (followed.known or model_fields.has_row(instance)):
+                followed.known = model_fields.read_fields(instance, self._django)
             self._attempt.calls.followed[instance._state] = followed
 
     def start(self) -> object:
@@ -134,23 +119,19 @@ class NewInstances:
         if not self._before:
             self._follow()
             self._warn_of_omitted()
-            self._before = [self._read(instance) for instance in self._instances]
+            self._before = [model_fields.read_fields(one, self._django) for one in self._instances]
+            self._had_row = list(map(model_fields.has_row, self._instances))
+            self._saves = [one.saves for one in self._followed]
             keys = defaultdict(list)
             for index, instance in enumerate(self._instances):
                 names = get_names(instance._meta)
+                if self._django.customizes_loading(instance):
+                    self._attributes[index] = change_tracking.read(instance)
+                    self._followed[index].saved = {name: vars(instance).get(name) for name in names.all}
                 for name in (names.keys & names.generated) - names.masked if instance._state.adding else ():
                     keys[name].append((index, vars(instance).get(name)))
             self._record.keys = {name: _encode_keys(values) or [] for name, values in keys.items()}
         return self._dump()
-
-    def _read(self, instance: Any) -> dict[str, Any]:
-        """Return the fields in a form that shows a change in place, as to a ``JSONField`` or a file."""
-        values = model_fields.read_fields(instance)
-        for name, value in values.items():
-            if type(value) not in SCALARS:
-                is_data = issubclass(type(value), (dict, list))
-                values[name] = describe(value) if is_data else self._django.unwrap_file(value)
-        return values
 
     def finish(self) -> object:
         """Return the record of a call whose function has returned or raised."""
@@ -160,12 +141,16 @@ class NewInstances:
             columns[name].append((index, value))
             if has_changed:
                 changed.add(name)
-            if model_fields.is_secret(instance, name, value):
+            # A replay can't tell whether a secret that the step has cleared is newer, so it relies on the row.
+            was_secret = model_fields.is_secret(instance, name, self._before[index][name])
+            if model_fields.is_secret(instance, name, value) or (was_secret and self._has_saved(index)):
                 secret.add(name)
-        self.has_changes = bool(columns)
+        reset = list(self._list_reset_attributes())
+        self.has_changes = bool(columns or reset)
         keys = {ADDING, DATABASE}.union(*(get_names(one._meta).keys for one in self._instances))
         record, room = self._record, min(MAX_FIELD_BYTES, self._attempt.services.options.max_step_bytes // 4)
-        record.changes, record.unchanged = {}, {}
+        record.changes, record.unchanged, record.before = {}, {}, {}
+        record.attributes = encode_ranges(reset, MAX_FIELD_BYTES)
         for name, values in columns.items():
             if name in secret:
                 ranges = None
@@ -174,13 +159,18 @@ class NewInstances:
             if ranges is None and name not in keys:
                 ranges = encode_ranges(((index, OMITTED) for index, _ in values), MAX_FIELD_BYTES)
                 if name not in changed and name not in secret:
-                    record.unchanged[name] = self._hash(name, ranges or [])
+                    record.unchanged[name] = hash_column(self._instances, name, ranges or [])
             if ranges is None:
                 record.changes = {}
                 return LOST
             record.changes[name] = ranges
             room -= 0 if name in keys else len(ascii(ranges))
         stored = {name for name, ranges in record.changes.items() if not has_omitted(ranges)}
+        for name in sorted(stored - keys):
+            ranges = encode_ranges(self._hash_former_values(name, columns[name]), room)
+            if ranges:
+                record.before[name] = ranges
+                room -= len(ascii(ranges))
         restored = dict.fromkeys(map(id, self._instances), stored)
         for argument in self._arguments.values():
             argument.restored_fields = restored
@@ -191,9 +181,8 @@ class NewInstances:
         for index, (instance, before) in enumerate(zip(self._instances, self._before, strict=True)):
             names, loaded = get_names(instance._meta), vars(instance)
             is_inserted = before[ADDING] and not instance._state.adding
-            for name, value in self._read(instance).items():
-                old = before[name]
-                is_same = value is old or (type(value) is type(old) and type(old) in SCALARS and value == old)
+            for name, value in model_fields.read_fields(instance, self._django).items():
+                is_same = value is before[name] or _is_equal(value, before[name])
                 if not is_same or (is_inserted and name in names.generated and name not in names.keys):
                     yield (
                         index,
@@ -203,8 +192,23 @@ class NewInstances:
                         not is_same,
                     )
 
-    def _hash(self, name: str, ranges: Ranges) -> str:
-        return fingerprint([vars(self._instances[index]).get(name) for index, _ in decode_ranges(ranges)])
+    def _hash_former_values(self, name: str, column: list[tuple[int, object]]) -> Iterator[tuple[int, str]]:
+        """Yield the hash of each value that the step has replaced, unless it is secret or differs in each run."""
+        for index, _ in column:
+            instance, former = self._instances[index], self._before[index][name]
+            is_generated = name in get_names(instance._meta).generated and not self._had_row[index]
+            if not (is_generated or model_fields.is_secret(instance, name, former)):
+                yield index, model_fields.hash_field(instance, name, former)
+
+    def _list_reset_attributes(self) -> Iterator[tuple[int, list[str]]]:
+        for index, before in self._attributes.items():
+            instance, saved = self._instances[index], self._followed[index].saved
+            names = change_tracking.list_reset(instance, before, is_saved=self._has_saved(index))
+            if names:
+                yield index, names + change_tracking.list_unsaved(instance, saved, names)
+
+    def _has_saved(self, index: int) -> bool:
+        return self._followed[index].saves > self._saves[index]
 
     def _dump(self) -> object:
         text = self._record.dumps()
@@ -266,9 +270,13 @@ class NewInstances:
             self._warn(self._step, "could not record their keys and fields")
         elif self._matches(record):
             self._set_keys(record)
-            self._set_fields(record)
-            if self._attempt.run.definition.is_async and not find_running_loop():
-                self._load_deferred()
+            restoration = Restoration(record, self._instances, self._followed, self._django)
+            is_in_loop = bool(find_running_loop())
+            if restoration.start(self._step, is_async=is_in_loop or self._attempt.run.definition.is_async):
+                if is_in_loop:
+                    self._unfinished = restoration
+                else:
+                    self._finish_restoring(restoration)
         elif record.changes:
             self._warn(self._step, "a later run passed other instances, or passed them in another order")
 
@@ -277,35 +285,18 @@ class NewInstances:
         is_one_per_model = len(set(map(type, self._instances))) == len(self._instances)
         return record.models == self._record.models and (is_one_per_model or record.data == self._record.data)
 
-    def _set_fields(self, record: InstanceFields) -> None:
-        for name, ranges in record.changes.items():
-            if name in record.unchanged and record.unchanged[name] == self._hash(name, ranges):
-                continue
-            for index, value in decode_ranges(ranges):
-                followed = self._followed[index]
-                followed.is_restored = True
-                if value is OMITTED:
-                    followed.omitted[name] = self._step
-                else:
-                    followed.omitted.pop(name, None)
-                    model_fields.set_field(self._instances[index], name, value)
-        for instance, followed in zip(self._instances, self._followed, strict=True):
-            if followed.omitted and not self._django.is_unsaved(instance):
-                for name in followed.omitted:
-                    vars(instance).pop(name, None)
-                self.deferred.append((instance, list(followed.omitted)))
-                followed.omitted.clear()
-        model_fields.update_related(self._instances, set(record.changes))
+    async def finish_restoring(self) -> None:
+        """Make the queries of a ``restore()`` that ran in an event loop."""
+        restoration, self._unfinished = self._unfinished, None
+        if restoration:
+            await sync_to_async(self._finish_restoring)(restoration)
 
-    async def load_deferred(self) -> None:
-        """Finish a ``restore()`` that ran in an event loop."""
-        if self.deferred:
-            await sync_to_async(self._load_deferred)()
-
-    def _load_deferred(self) -> None:
-        """Load the deferred fields for async code, where Django cannot do that on access."""
-        model_fields.load_fields(self.deferred)
-        self.deferred = []
+    def _finish_restoring(self, restoration: Restoration) -> None:
+        restoration.load()
+        try:
+            restoration.reset_attributes()
+        except Exception as error:  # The model's __init__() may need a row that has since been deleted.
+            self._warn(self._step, f"updating their other attributes raised {type(error).__name__}")
 
     def _warn_of_omitted(self) -> None:
         for name, step in sorted({item for followed in self._followed for item in followed.omitted.items()}):
@@ -314,6 +305,14 @@ class NewInstances:
     def _warn(self, step: str, reason: str) -> None:
         problem = f"Step {step!r} changed new model instances, but {reason}. A replay has lost the change."
         self._attempt.calls.steps.divergences.warn(problem, _CURE)
+
+
+def _is_equal(first: Any, second: Any) -> bool:
+    try:
+        # Comparing arrays gives an array.
+        return type(first) is type(second) and (first == second) is True
+    except Exception:
+        return False
 
 
 def _encode_keys(values: list[tuple[int, object]]) -> Ranges | None:

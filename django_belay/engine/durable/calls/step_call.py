@@ -586,11 +586,10 @@ class StepCall:
             await asyncio.sleep(cancelled_after_s + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
             return await self._attempt.coordinator.call(self._replay)
-        try:
-            value = self._replay()
-        finally:
-            if self._instances:
-                await self._instances.load_deferred()
+        if self._instances:
+            self._restore_instances()
+            await self._instances.finish_restoring()
+        value = self._replay_result()
         self._calls.simulate_crash()
         return value
 
@@ -599,10 +598,16 @@ class StepCall:
         self._steps.skip(self._name)
 
     def _replay(self) -> Any:
+        self._restore_instances()
+        return self._replay_result()
+
+    def _restore_instances(self) -> None:
         if self._instances:
             steps = self._history.steps
             record = steps.get(FAILED + self._name) or steps.get(self._name) or self._find_repeat()
             self._instances.restore(read_header(record) if record else None)
+
+    def _replay_result(self) -> Any:
         header = self._history.calls.get(self._header.position)
         if header and header.effects:
             argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)

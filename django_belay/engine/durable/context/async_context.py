@@ -112,7 +112,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
             if recorded:
                 if instances:
                     named_instances.restore(attempt, spec.name, instances)
-                    await instances.load_deferred()
+                    await instances.finish_restoring()
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value

@@ -233,7 +233,8 @@ class Argument:
         """Return the part that lacks a change which the recorded step made, and the attributes that it set."""
         match effects.get("set"):
             case [index, names, before] if index < len(self.watched):
-                item, attributes = self.watched[index]
+                item = self.watched[index].value
+                attributes = self.read_attributes(item)  # The replay may have restored them since the call.
                 if _hash_attributes(attributes, names) == before and not self._is_client(item):
                     return item, names
         # Earlier releases recorded that a container had changed, but not which.

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from django_belay.engine.durable.history.arguments import SCALARS
+from django_belay.engine.durable.history.fingerprints import NOT_DATA, describe, fingerprint
+from django_belay.engine.durable.history.object_hashes import DjangoValues
 from django_belay.records.instance_fields import OMITTED
 from django_belay.utils.masking import is_secret_name
 
@@ -57,11 +61,42 @@ def is_secret(instance: Any, name: str, value: object) -> bool:
     return name in names.converted or (name in names.masked and value is not None and type(value) is not bool)
 
 
-def read_fields(instance: Any) -> dict[str, Any]:
-    loaded, state = vars(instance), instance._state
-    values = {name: loaded.get(name, OMITTED) for name in get_names(instance._meta).all}
-    values[ADDING], values[DATABASE] = state.adding, state.db
+def is_key(instance: Any, name: str) -> bool:
+    """Return whether a field says which row an instance has, rather than what is in it."""
+    return name in (ADDING, DATABASE) or name in get_names(instance._meta).keys
+
+
+def has_row(instance: Any) -> bool:
+    """Return whether an instance has been saved or refreshed.
+
+    Refreshing ``Order(pk=1)`` gives it a database but leaves it unsaved, and so does assigning a related instance.
+    """
+    state = instance._state
+    is_refreshed = state.db is not None and not any(list_related(instance))
+    return instance.pk is not None and (not state.adding or is_refreshed)
+
+
+def read_field(instance: Any, name: str, django: DjangoValues) -> Any:
+    """Return a field in a form that shows a change in place, as to a ``JSONField`` or a file."""
+    value = vars(instance).get(name, OMITTED)
+    if type(value) in SCALARS:
+        return value
+    return describe(value) if issubclass(type(value), (dict, list)) else django.unwrap_file(value)
+
+
+def read_fields(instance: Any, django: DjangoValues) -> dict[str, Any]:
+    values = {name: read_field(instance, name, django) for name in get_names(instance._meta).all}
+    values[ADDING], values[DATABASE] = instance._state.adding, instance._state.db
     return values
+
+
+def hash_field(instance: Any, name: str, value: object) -> str:
+    """Hash a result of ``read_field()``. An object such as a ``Money`` is represented by the value for its column."""
+    hashed = fingerprint(value)
+    if hashed == NOT_DATA and value is not OMITTED:
+        with suppress(Exception):  # It may be an expression.
+            return fingerprint(instance._meta.get_field(name).get_prep_value(value))
+    return hashed
 
 
 def set_field(instance: Any, name: str, value: object) -> None:
@@ -73,16 +108,15 @@ def set_field(instance: Any, name: str, value: object) -> None:
         vars(instance)[name] = value
 
 
-def load_fields(wanted: Iterable[tuple[Any, Sequence[str]]]) -> None:
-    """Load the named fields of instances whose rows exist, with one query for similar instances."""
+def load_rows(instances: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each instance whose row exists and a fresh copy of it, with one query for each model."""
     groups = defaultdict(list)
-    for instance, names in wanted:
-        groups[type(instance), instance._state.db, tuple(names)].append(instance)
-    for (model, alias, names), instances in groups.items():
-        rows = model._base_manager.using(alias).only(*names).in_bulk([one.pk for one in instances])
-        for instance in instances:
-            if instance.pk in rows:
-                vars(instance).update({name: vars(rows[instance.pk])[name] for name in names})
+    for instance in instances:
+        groups[type(instance), instance._state.db].append(instance)
+    for (model, alias), group in groups.items():
+        # A model or a descriptor may read any field while it is created, so defer none.
+        rows = model._base_manager.using(alias).in_bulk([one.pk for one in group])
+        yield from ((one, rows[one.pk]) for one in group if one.pk in rows)
 
 
 def list_related(instance: Any) -> Iterator[tuple[Any, Any]]:

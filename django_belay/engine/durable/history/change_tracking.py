@@ -1,0 +1,90 @@
+"""Update the attributes in which a model remembers its saved values, as FieldTracker and django-lifecycle do.
+
+Saving or refreshing an instance resets them::
+
+    def save(self):
+        super().save()
+        if self.status != self._saved_status:
+            send_mail()
+        self._saved_status = self.status
+
+A replay that restored only ``status`` would send the mail again at the next ``save()``. A call therefore records the
+names of the attributes that it reset, and a replay gives them the values that they have in a freshly loaded instance.
+The call also records which of its changes it left unsaved, so that these still count as changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from operator import is_
+from typing import Any, TypeAlias
+
+from django_belay.engine.durable.history.arguments import is_python_object, read_attributes
+from django_belay.engine.durable.history.fingerprints import describe, is_model
+from django_belay.engine.durable.history.model_fields import get_names
+from django_belay.engine.durable.history.object_hashes import DjangoValues
+
+#: Each attribute that is not a field, as a list of its value and of the objects that the value holds.
+Attributes: TypeAlias = dict[str, list[Any]]
+
+
+def read(instance: Any) -> Attributes:
+    others = vars(instance).keys() - {*get_names(instance._meta).all, "_state"}
+    return {name: _flatten(vars(instance)[name], depth=2) for name in others}
+
+
+def _flatten(value: Any, depth: int) -> list[Any]:
+    items = value if type(value) is dict else _read_helper(value)
+    parts = (part for item in list(items.values()) for part in _flatten(item, depth - 1)) if depth else ()
+    return [value, *parts]
+
+
+def _read_helper(value: object) -> dict[str, Any]:
+    return read_attributes(value) if is_python_object(value) and not is_model(value) else {}
+
+
+def list_reset(instance: Any, before: Attributes, *, is_saved: bool) -> list[str]:
+    """Return the attributes that a step has changed.
+
+    After a save, include those that hold a copy of the fields, because django-lifecycle resets its own at the commit.
+    """
+    fields, names = set(get_names(instance._meta).all), []
+    for name, parts in read(instance).items():
+        old = before.get(name, [])
+        has_copy = is_saved and any(type(part) is dict and fields <= part.keys() for part in parts)
+        if has_copy or len(parts) != len(old) or not all(map(is_, parts, old)):
+            names.append(name)
+    return sorted(names)
+
+
+def list_unsaved(instance: Any, saved: Mapping[str, Any], names: list[str]) -> list[str]:
+    """Return the fields that differ from their ``saved`` values, unless the named attributes hold the new ones."""
+    attributes, loaded, unsaved = read(instance), vars(instance), []
+    copies = [part for name in names for part in attributes[name] if type(part) is dict]
+    for field in get_names(instance._meta).all:
+        if field in loaded and loaded[field] is not saved.get(field):
+            held = [
+                saved.get(field),
+                *map(loaded.get, names),
+                *(one[field] for one in copies if field in one),
+            ]
+            if describe(loaded[field]) not in map(describe, held):
+                unsaved.append(field)
+    return unsaved
+
+
+def build_loaded(instance: Any, values: Mapping[str, Any], django: DjangoValues) -> Any:
+    """Return the instance that a query would make of a row with these values."""
+    names = [name for name in get_names(instance._meta).all if name in values]
+    row = [django.unwrap_file(values[name]) for name in names]
+    return type(instance).from_db(instance._state.db, names, row)
+
+
+def reset(instance: Any, names: Iterable[str], unsaved: Mapping[str, Any], django: DjangoValues) -> None:
+    """Set the named attributes as if the instance had been loaded, with the former values of its unsaved fields."""
+    loaded = build_loaded(instance, {**vars(instance), **unsaved}, django)
+    for name in read(loaded).keys() & names:
+        value = vars(instance)[name] = vars(loaded)[name]
+        for key, item in _read_helper(value).items():
+            if item is loaded:  # A tracker refers to its instance.
+                vars(value)[key] = instance

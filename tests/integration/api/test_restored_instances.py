@@ -1,0 +1,390 @@
+"""Restoring a new model instance overwrites no newer data, and suits models with trackers and custom descriptors."""
+
+import json
+from decimal import Decimal
+from functools import partial
+from uuid import uuid4
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import connection, models
+from django.test.utils import CaptureQueriesContext, isolate_apps
+from django.utils import timezone
+from django_lifecycle import AFTER_UPDATE, LifecycleModelMixin, hook
+from django_lifecycle.conditions import WhenFieldHasChanged
+from djmoney.models.fields import MoneyField
+from djmoney.money import Money
+from model_utils import FieldTracker
+
+from django_belay import step
+from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.records.instance_fields import InstanceFields
+from django_belay.testing import override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import deploy, done, finish, reported, start
+from tests.integration.api.test_new_instances import read_history
+
+clock = programs.clock
+pytestmark = pytest.mark.slow
+
+with isolate_apps("django.contrib.auth"):
+
+    class Base(models.Model):
+        status = models.TextField(default="new")
+        parcel = models.TextField(default="")
+        token = models.TextField(null=True)
+        code = models.UUIDField(default=uuid4)
+        seen = models.DateTimeField(default=timezone.now)
+
+        class Meta:
+            abstract = True
+            app_label = "auth"
+
+    class Sale(Base):
+        pass
+
+    class Invoice(Base):
+        total = MoneyField(max_digits=9, decimal_places=2, default_currency="EUR")
+
+    class TrackedInInit(Base):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            self.saved_status, self.is_quiet = self.status, False
+
+        def save(self, **options):
+            super().save(**options)
+            if self.status != self.saved_status and not self.is_quiet:
+                done.append(self.status)
+            self.saved_status = self.status
+
+    class TrackedInFromDb(Base):
+        _saved_status = "new"
+
+        def save(self, **options):
+            super().save(**options)
+            if self.status != self._saved_status:
+                done.append(self.status)
+            self._saved_status = self.status
+
+        @classmethod
+        def from_db(cls, *args, **kwargs):
+            instance = super().from_db(*args, **kwargs)
+            instance._saved_status = instance.status
+            return instance
+
+    class WithFieldTracker(Base):
+        tracker = FieldTracker()
+
+        def save(self, **options):
+            if self.pk and self.tracker.has_changed("status"):
+                done.append(self.status)
+            super().save(**options)
+
+    class WithLifecycle(LifecycleModelMixin, Base):
+        @hook(AFTER_UPDATE, condition=WhenFieldHasChanged("status", has_changed=True))
+        def mail(self):
+            done.append(self.status)
+
+
+TRACKED = [TrackedInInit, TrackedInFromDb, WithFieldTracker, WithLifecycle]
+
+
+@pytest.fixture(autouse=True)
+def tables(clock):
+    editor = connection.schema_editor()  # On SQLite, it cannot be entered in a transaction.
+    editor.deferred_sql = []
+    for model in (Sale, Invoice, *TRACKED):
+        editor.create_model(model)
+    with override_belay(STRICT_REPLAY=True):
+        yield
+
+
+@pytest.fixture(params=["current", "1.2"])
+def release(request, monkeypatch):
+    """Write the records of this release, or those of 1.2, which lack the former values and the attributes."""
+    dumps = InstanceFields.dumps
+    if request.param == "1.2":
+        monkeypatch.setattr(
+            InstanceFields, "dumps", lambda self: dumps(InstanceFields(**vars(self) | {"attributes": None}))
+        )
+
+
+def assign_fields(instance, **fields):
+    for name, value in fields.items():
+        setattr(instance, name, value)
+
+
+def update_fields(instance, **fields):
+    assign_fields(instance, **fields)
+    instance.save()
+
+
+assign, update = step(assign_fields), step(update_fields)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_refreshed_field_keeps_newer_data(release, is_named):
+    def main(ctx):
+        def call(name, **fields):
+            (partial(ctx.step, name, update_fields) if is_named else update)(sale, **fields)
+
+        sale = Sale()
+        call("create")
+        sale.refresh_from_db()
+        call("label", parcel="label")
+        call("request", status="requested")
+        call("remind", status="pending")
+        ctx.wait_signal("go")
+        call("ship", parcel="P1")
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), reported()) == ("succeeded", "")
+    assert Sale.objects.values_list("status", "parcel").get() == ("paid", "P1")
+
+
+def test_async_job_with_an_instance_that_was_refreshed_but_never_saved(release):
+    key, code = Sale.objects.create().pk, uuid4()
+
+    @step
+    async def request(sale, **fields):
+        await sync_to_async(update_fields)(sale, **fields)
+
+    async def main(ctx):
+        await (sale := Sale(pk=key)).arefresh_from_db()
+        await ctx.step("request", update_fields, sale, status="pending")
+        await ctx.wait_signal("go")
+        await request(sale, parcel="P1")
+
+    handle = start(main)
+    Sale.objects.update(status="paid", code=code)
+    assert finish(handle) == "succeeded"
+    assert Sale.objects.values_list("status", "code", "parcel").get() == ("paid", code, "P1")
+
+
+def test_field_that_the_job_assigned_or_that_has_a_generated_default_is_restored(release):
+    @step
+    def renew(sale):
+        update_fields(sale, status=sale.status.upper(), code=uuid4(), seen=timezone.now())
+
+    def main(ctx):
+        renew(sale := Sale())
+        sale.status = "draft"
+        renew(sale)
+        done.append((sale.status, sale.code, sale.seen))
+        update(sale, status="sent")
+        ctx.wait_signal("go")
+
+    assert (finish(start(main)), done[0], reported()) == ("succeeded", done[1], "")
+
+
+def test_replay_of_an_ordinary_model_makes_no_query():
+    def main(ctx):
+        with CaptureQueriesContext(connection) as queries:
+            update(sale := Sale(), token="top secret")
+            sale.status = "draft"
+            update(sale, status="pending")
+        done.append(sum("auth_sale" in query["sql"] for query in queries))
+        ctx.wait_signal("go")
+
+    assert (finish(start(main)), done) == ("succeeded", [2, 0])
+
+
+@pytest.mark.parametrize("field", ["token", "parcel"], ids=["secret", "large"])
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_omitted_value_that_a_step_cleared(field, is_saved):
+    value, cleared = ("top secret", None) if field == "token" else ("x" * 20_000, "")
+
+    def main(ctx):
+        ctx.step("create", update_fields, sale := Sale(), **{field: value})
+        sale.refresh_from_db()
+        ctx.step("clear", update_fields if is_saved else assign_fields, sale, **{field: cleared})
+        ctx.wait_signal("go")
+        done.append(getattr(sale, field))
+
+    handle = start(main)
+    if is_saved:
+        Sale.objects.update(**{field: "newer"})
+    assert (finish(handle), done, reported()) == ("succeeded", ["newer" if is_saved else cleared], "")
+    assert fingerprint("top secret").encode() not in read_history(handle)
+
+
+def test_former_values_of_an_encrypted_job_are_encrypted():
+    def main(ctx):
+        update(sale := Sale())
+        sale.refresh_from_db()
+        update(sale, status="pending")
+        ctx.wait_signal("go")
+        done.append(sale.status)
+
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        handle = start(main, encrypted=True)
+        Sale.objects.update(status="paid")
+        assert (finish(handle), done) == ("succeeded", ["paid"])
+    assert fingerprint("new").encode() not in read_history(handle)
+
+
+@override_belay(MAX_STEP_BYTES=2_000)
+def test_batch_with_too_many_former_values_keeps_newer_data():
+    @step
+    def insert(sales):
+        Sale.objects.bulk_create(sales)
+
+    @step
+    def close(sales):
+        for sale in sales:
+            sale.status = "closed"
+
+    def main(ctx):
+        insert(sales := [Sale(status=str(number)) for number in range(50)])
+        sales[0].refresh_from_db()
+        close(sales)
+        ctx.wait_signal("go")
+        done.extend(sale.status for sale in sales)
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), done, reported()) == ("succeeded", ["paid"] + ["closed"] * 49, "")
+
+
+def test_record_has_only_the_keys_that_release_1_2_accepts():
+    record = InstanceFields(changes={"a": [[0, 1, 1, 0]]}, before={"a": [[0, 1, "hash", 0]]}, attributes=[])
+    stored = json.loads(record.dumps())
+    assert (set(stored), "a" in stored["unchanged"]) == ({"changes", "unchanged"}, False)
+    assert InstanceFields.loads(record.dumps()) == record
+
+
+@pytest.mark.parametrize("amount", [5, 7])
+def test_price_can_be_read(amount):
+    @step
+    def validate(invoice):
+        invoice.full_clean(exclude=["parcel", "token"])
+        return str(invoice.total)
+
+    @step
+    def create(invoice):
+        invoice.total = Money(amount, "EUR")
+        validate.__wrapped__(invoice)
+        invoice.save()
+
+    def main(ctx):
+        validate(invoice := Invoice(total=Money(5, "EUR")))
+        ctx.sleep("pause", 1)
+        create(invoice)
+        ctx.wait_signal("go")
+        done.append(invoice.total)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", [Money(amount, "EUR")], "")
+
+
+def test_refreshed_price_keeps_newer_data():
+    def main(ctx):
+        update(invoice := Invoice(total=Money(5, "EUR")))
+        invoice.refresh_from_db()
+        assert invoice.total
+        assign(invoice, total=Decimal(7))
+        ctx.wait_signal("go")
+        done.append(invoice.total.amount)
+
+    handle = start(main)
+    Invoice.objects.update(total=9)
+    assert (finish(handle), done) == ("succeeded", [9])
+
+
+@pytest.mark.parametrize("model", TRACKED)
+def test_tracked_change_is_acted_on_once(release, model):
+    def main(ctx):
+        update(sale := model(), token="top secret")
+        update(sale, status="confirmed")
+        ctx.sleep("packing", 1)
+        update(sale, parcel="P1")
+        assign(sale, status="shipped")
+        ctx.sleep("shipping", 1)
+        update(sale)
+        ctx.sleep("delivery", 1)
+        update(sale, status="delivered")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["confirmed", "shipped", "delivered"], "")
+
+
+@pytest.mark.parametrize("model", TRACKED)
+@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_tracked_change_that_the_job_made_and_an_atomic_step_saved(model, interrupt):
+    def main(ctx):
+        update(sale := model())
+        sale.status = "confirmed"
+        ctx.step("confirm", sale.save, atomic=True)
+        ctx.sleep("packing", 1)
+        update(sale, parcel="P1")
+
+    assert finish(deploy(main).enqueue(), interrupt=interrupt, raise_failures=True) == "succeeded"
+    assert (done, reported()) == (["confirmed"], "")
+
+
+@pytest.mark.parametrize("model", TRACKED)
+def test_tracked_change_that_a_step_made_after_saving(model):
+    @step
+    def confirm(sale):
+        sale.save()
+        sale.status = "confirmed"
+
+    def main(ctx):
+        confirm(sale := model())
+        ctx.sleep("packing", 1)
+        update(sale)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["confirmed"], "")
+
+
+@pytest.mark.parametrize("model", [WithFieldTracker, WithLifecycle])
+def test_tracker_that_a_step_reset_by_refreshing(model):
+    @step
+    def confirm(sale):
+        sale.save()
+        model.objects.update(status="confirmed")
+        sale.refresh_from_db()
+
+    def main(ctx):
+        update(sale := model())
+        confirm(sale)
+        ctx.sleep("packing", 1)
+        update(sale, parcel="P1")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", [], "")
+
+
+@pytest.mark.parametrize("model", TRACKED)
+def test_tracked_change_in_an_async_job(model):
+    @step
+    async def aupdate(sale, **fields):
+        await sync_to_async(update_fields)(sale, **fields)
+
+    async def main(ctx):
+        await aupdate(sale := model())
+        await aupdate(sale, status="confirmed")
+        await ctx.sleep("packing", 1)
+        await aupdate(sale, parcel="P1")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["confirmed"], "")
+
+
+def test_attribute_that_the_job_set_is_kept(release):
+    def main(ctx):
+        sale = TrackedInInit()
+        sale.is_quiet = True
+        update(sale, status="confirmed")
+        ctx.sleep("packing", 1)
+        update(sale, status="shipped")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", [], "")
+
+
+def test_model_that_cannot_be_loaded_is_reported(monkeypatch):
+    def main(ctx):
+        update(TrackedInFromDb(), status="confirmed")
+        ctx.wait_signal("go")
+
+    handle = start(main)
+    monkeypatch.setattr(TrackedInFromDb, "from_db", lambda *_: 1 / 0)
+    assert finish(handle) == "succeeded"
+    assert "updating their other attributes raised ZeroDivisionError" in reported()
