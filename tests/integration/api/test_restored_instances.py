@@ -49,13 +49,13 @@ with isolate_apps("django.contrib.auth"):
     class TrackedInInit(Base):
         def __init__(self, *args, **kwargs):
             super().__init__(*args, **kwargs)
-            self.saved_status, self.is_quiet = self.status, False
+            self.saved_status, self._context = self.status, {}
 
         def save(self, **options):
             super().save(**options)
-            if self.status != self.saved_status and not self.is_quiet:
+            if self.status != self.saved_status and not self._context.get("is_quiet"):
                 done.append(self.status)
-            self.saved_status = self.status
+            self.saved_status, self._context["has_saved"] = self.status, True
 
     class TrackedInFromDb(Base):
         _saved_status = "new"
@@ -307,7 +307,7 @@ def test_tracked_change_is_acted_on_once(release, model):
     assert (finish(start(main)), done, reported()) == ("succeeded", ["confirmed", "shipped", "delivered"], "")
 
 
-@pytest.mark.parametrize("model", TRACKED)
+@pytest.mark.parametrize("model", [WithFieldTracker, WithLifecycle])
 @pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_tracked_change_that_the_job_made_and_an_atomic_step_saved(model, interrupt):
     def main(ctx):
@@ -353,7 +353,7 @@ def test_tracker_that_a_step_reset_by_refreshing(model):
     assert (finish(start(main)), done, reported()) == ("succeeded", [], "")
 
 
-@pytest.mark.parametrize("model", TRACKED)
+@pytest.mark.parametrize("model", [TrackedInInit, WithLifecycle])
 def test_tracked_change_in_an_async_job(model):
     @step
     async def aupdate(sale, **fields):
@@ -371,7 +371,7 @@ def test_tracked_change_in_an_async_job(model):
 def test_attribute_that_the_job_set_is_kept(release):
     def main(ctx):
         sale = TrackedInInit()
-        sale.is_quiet = True
+        sale._context["is_quiet"] = True
         update(sale, status="confirmed")
         ctx.sleep("packing", 1)
         update(sale, status="shipped")

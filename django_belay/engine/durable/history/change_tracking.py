@@ -16,7 +16,6 @@ The call also records which of its changes it left unsaved, so that these still 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from operator import is_
 from typing import Any, TypeAlias
 
 from django_belay.engine.durable.history.arguments import is_python_object, read_attributes
@@ -44,15 +43,17 @@ def _read_helper(value: object) -> dict[str, Any]:
 
 
 def list_reset(instance: Any, before: Attributes, *, is_saved: bool) -> list[str]:
-    """Return the attributes that a step has changed.
+    """Return the attributes that a step has assigned, and those in which it has updated a copy of some fields.
 
-    After a save, include those that hold a copy of the fields, because django-lifecycle resets its own at the commit.
+    A save counts as updating a copy of all fields, because django-lifecycle resets its own only at the commit.
     """
     fields, names = set(get_names(instance._meta).all), []
     for name, parts in read(instance).items():
-        old = before.get(name, [])
-        has_copy = is_saved and any(type(part) is dict and fields <= part.keys() for part in parts)
-        if has_copy or len(parts) != len(old) or not all(map(is_, parts, old)):
+        old = before.get(name)
+        copies = [part for part in parts if type(part) is dict and not fields.isdisjoint(part)]
+        is_assigned = old is None or parts[0] is not old[0]
+        is_updated = copies and list(map(id, parts)) != list(map(id, old or ()))
+        if is_assigned or is_updated or (is_saved and any(fields <= one.keys() for one in copies)):
             names.append(name)
     return sorted(names)
 
