@@ -49,8 +49,8 @@ def count_held_up(jobs: Any, frozen: Any) -> dict[tuple[str, str], HeldUp]:
 
     ``jobs`` is a queryset of all jobs. This takes at most four queries.
     """
-    columns = frozen.annotate(serial_key=SerialKey("meta")).order_by().values_list(*FrozenJob._fields)
-    rows = [FrozenJob(*row) for row in columns[:MAX_EXAMINED]]
+    columns = ("kind", "await_scope", "parent_id", "workflow_id", "wf_name", SerialKey("meta"))
+    rows = [FrozenJob(*row) for row in frozen.order_by().values_list(*columns)[:MAX_EXAMINED]]
     jobs = jobs.order_by()
     parents = jobs.awaiting().filter(pk__in={row.parent_id for row in rows} - {None})
     waiting = set(parents.values_list("pk", flat=True))
