@@ -85,6 +85,10 @@ class WorkerPool:
         """The IDs of the workers that still have a process."""
         return frozenset(self._groups.values())
 
+    @property
+    def is_alive(self) -> bool:
+        return any(process.poll() is None for process in self._processes)
+
     def restart_exited(self) -> None:
         """Continue a deployment, and replace the workers that have exited."""
         polled_at, self._polled_at = self._polled_at, time.time()
