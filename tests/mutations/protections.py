@@ -181,4 +181,25 @@ PROTECTIONS: Final = (
         "pass",
         "tests/integration/api/test_idempotency_keys.py::test_moved_call_is_undone_once",
     ),
+    Protection(
+        "freeze: a mismatch is not a handled error",
+        "engine/durable/calls/matching.py",
+        "if find_difference(error):",
+        "if False:",
+        "tests/integration/api/test_frozen_mismatches.py::test_rollback_saves_the_order[fallback]",
+    ),
+    Protection(
+        "freeze: a mismatch takes no attempt",
+        "engine/mismatches.py",
+        "adds_attempt=True",
+        "adds_attempt=False",
+        "tests/integration/api/test_frozen_mismatches.py::test_error_after_a_rollback_does_not_find_the_attempts_spent",
+    ),
+    Protection(
+        "freeze: a cancellation wins",
+        "contract/outcome.py",
+        "Continued | Retried | Frozen | Snoozed | Awaiting):",
+        "Continued | Retried | Snoozed | Awaiting):",
+        "tests/integration/api/test_frozen_mismatches.py::test_pending_cancellation_wins",
+    ),
 )
