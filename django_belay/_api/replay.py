@@ -11,8 +11,7 @@ from django_belay import conf
 from django_belay._api.control import get_latest
 from django_belay.contract.job import Job, Step
 from django_belay.db import storage_for_client
-from django_belay.engine.durable.history.divergences import list_stored_divergences
-from django_belay.engine.durable.replay import Replay
+from django_belay.engine.durable.replay import Replay, add_earlier_divergences
 from django_belay.engine.durable.replay import replay as replay_job
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.services import Services
@@ -37,8 +36,7 @@ def replay(job_id: int | str) -> Replay:
     job = get_latest(job_id)
     services = build_services()
     result = replay_records(job, services.storage.get_steps(job.id), services)
-    earlier = list_stored_divergences(services.storage, job.id)
-    result.divergences = list(dict.fromkeys([*earlier, *result.divergences]))
+    add_earlier_divergences(result, services.storage)
     return result
 
 

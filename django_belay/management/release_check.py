@@ -69,8 +69,9 @@ class ReleaseCheck:
 
     def run(self, kinds: Sequence[str], on_progress: Callable[[], None]) -> None:
         """Check the unfinished jobs of these kinds, or of all kinds if there are none."""
-        for kind in kinds or [None]:
-            for job in self._iter_jobs(JobFilter(states=INCOMPLETE, kind=kind)):
+        unfinished = JobFilter(states=INCOMPLETE)
+        for jobs in [replace(unfinished, kind=kind) for kind in kinds] or [unfinished]:
+            for job in self._iter_jobs(jobs):
                 if job.started_at is None:
                     self.skipped[NOT_STARTED] += 1
                 else:

@@ -17,6 +17,7 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.divergences import list_stored_divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps
 from django_belay.engine.durable.waits.timers import Sleep
@@ -172,6 +173,11 @@ def replay(
     result.error, result.trace = (text and mask_secrets(text) for text in (result.error, result.trace))
     _compare(result, job, steps)
     return result
+
+
+def add_earlier_divergences(result: Replay, storage: Storage) -> None:
+    earlier = list_stored_divergences(storage, result.job_id)
+    result.divergences = list(dict.fromkeys([*earlier, *result.divergences]))
 
 
 def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage: Storage) -> None:
