@@ -205,18 +205,19 @@ def test_replay_rules(guide):
         guide.wait_for_state("failed")
         (guide.project.path / "outage").unlink()
         guide.execute("handle.retry()")
-        return get_error(guide)
+        guide.until(lambda: guide("handle.refresh().state") not in ("ready", "running"))
+        return guide("handle.state")
 
     guide.execute("Order.objects.bulk_create([Order(), Order()])")
-    assert retry_after_outage("collect_wrong") == "JobFailed"
+    assert retry_after_outage("collect_wrong") == "paused"
     assert "StepMismatch" in get_errors(guide)
     guide.execute("Order.objects.update(paid=False)")
-    assert retry_after_outage("collect") is None
+    assert retry_after_outage("collect") == "succeeded"
     assert guide.notes() == ["charge 1", "charge 1", "charge 2"]
 
-    assert retry_after_outage("update_prices_wrong", "'url'") == "JobFailed"
+    assert retry_after_outage("update_prices_wrong", "'url'") == "paused"
     assert "StepMismatch" in get_errors(guide)
-    assert retry_after_outage("update_prices", "'url'") is None
+    assert retry_after_outage("update_prices", "'url'") == "succeeded"
     assert guide.notes()[3:] == ["1.50"]
 
     guide.project.write("outage")
