@@ -66,7 +66,8 @@ def list_repeats(
     listed = _shorten(list(labels.values())) + _shorten(
         [text.format(name=call, undo=_describe_undo(facts, call, replace=replace)) for call in unanswered]
     )
-    if facts.job.state != "running" and get_last_error(facts.job).get("error") == "lease_expired":
+    has_died = facts.job.state != "running" and get_last_error(facts.job).get("error") == "lease_expired"
+    if has_died and not unanswered:
         listed.append(_("any step that was running when its worker died (it gets a new idempotency key)"))
     if facts.running_step:
         listed.append(

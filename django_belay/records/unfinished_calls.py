@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from django_belay.contract.job import JSON, Step
+from django_belay.records.call_keys import iter_superseded, read_claim
 from django_belay.records.compensations import (
     Unfinished,
     find_undone_step,
@@ -18,7 +19,8 @@ from django_belay.records.step_history import Header, read_header
 def list_unanswered(errors: JSON, steps: Sequence[Step]) -> dict[str, tuple[str, ...]]:
     """Map each call that may have had an effect without a result to the steps around it.
 
-    Such a call is known from its undo, from a recorded failure or from the job's ``errors``.
+    Such a call is known from its undo, its idempotency key, a recorded failure or the job's ``errors``. One that a
+    deployment has moved counts only under its new name.
     """
     recorded = {step.name for step in steps}
     calls: dict[str, tuple[str, ...]] = {}
@@ -27,9 +29,14 @@ def list_unanswered(errors: JSON, steps: Sequence[Step]) -> dict[str, tuple[str,
         if call := find_undone_step(declaration.name):
             calls[call] = (read_header(declaration) or Header()).parents
             harmless[call] = find_unfinished(declaration, recorded) == Unfinished.IGNORE
+    for step in steps:
+        if claim := read_claim(step):
+            calls.setdefault(claim.call, (read_header(step) or Header()).parents)
     for *parents, call in _list_failures(errors, steps):
         calls.setdefault(call, tuple(parents))
-    return {call: parents for call, parents in calls.items() if not (call in recorded or harmless.get(call))}
+    calls = {call: parents for call, parents in calls.items() if not harmless.get(call)}
+    answered = recorded.union(iter_superseded(steps, calls, recorded))
+    return {call: parents for call, parents in calls.items() if call not in answered}
 
 
 def _list_failures(errors: JSON, steps: Sequence[Step]) -> Iterator[Sequence[str]]:

@@ -8,13 +8,13 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 
-from django_belay import client, step
+from django_belay import client, current_step, step
 from django_belay.exceptions import LeaseLost
 from django_belay.problems import find_problems, gaps
 from django_belay.testing import drain
 from tests.admin.helpers import act
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, do, fail_once, finish, reported, start
+from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -145,6 +145,23 @@ def test_fork_preview_warns_of_a_dead_worker(clock):
     clock.advance(3600)
     assert finish(handle) == "failed"
     assert "when its worker died" in preview(handle)[0]
+
+
+def test_fork_preview_names_the_step_that_a_dead_worker_took_a_key_for(clock):
+    @step
+    def send():
+        done.append(current_step().idempotency_key)
+        raise LeaseLost
+
+    handle = start(lambda: send(), max_attempts=1)
+    clock.advance(3600)
+    assert (finish(handle), preview(handle)) == ("failed", [unanswered("send#1", "not undone")])
+
+
+def test_fork_preview_omits_the_former_name_of_a_moved_call():
+    handle = start(lambda: flaky())
+    deploy(lambda ctx: [do(1), flaky(), ctx.wait_signal("other")])
+    assert (finish(handle), preview(handle)) == ("awaiting", ["wait for signal other"])
 
 
 def test_admin_and_advice_name_the_unanswered_step(admin_client):

@@ -28,11 +28,12 @@ def erase(txn: Transaction, link_ids: Sequence[int]) -> None:
     ancestors = _list_ancestors(txn, links[-1]) if any(link.errors for link in links) else []
     for job_id, (place, key, value) in list_changes(links, ancestors, partial(_read_data, txn)):
         stored = pack(value) if isinstance(value, bytes) else value
-        if place in _COLUMNS:
-            table, column = _COLUMNS[place]
-            txn.put(table, key, {**(txn.table_row(table, key) or {}), column: stored})
-        else:
-            txn.edit(txn.get(job_id))[place] = stored  # type: ignore[literal-required]
+        match place:
+            case "errors" | "result":
+                txn.edit(txn.get(job_id))[place] = stored
+            case _:
+                table, column = _COLUMNS[place]
+                txn.put(table, key, {**(txn.table_row(table, key) or {}), column: stored})
     for pk in link_ids:
         _erase_link(txn, txn.get(pk))
 
