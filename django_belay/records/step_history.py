@@ -49,6 +49,7 @@ class Header:
         parents: The names of the steps that the record is part of, outermost first.
         call: The name of the ``@step`` call or concurrent task, if the record describes one.
         position: The place of that call in its caller's sequence of ``@step`` calls.
+        batch: If the call was made before earlier ones had started, as in ``gather()``, the number of the first.
         arguments: The fingerprint of each argument of a ``@step`` call.
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
         unversioned_hashes: What earlier releases stored instead of ``hashes``.
@@ -67,6 +68,7 @@ class Header:
     parents: tuple[str, ...] = ()
     call: str = ""
     position: str = ""
+    batch: int = 0
     arguments: Mapping[str, str] | None = None
     hashes: Mapping[str, Mapping[str, str]] | None = None
     unversioned_hashes: Mapping[str, list[str]] | None = None
@@ -88,6 +90,8 @@ class Header:
             fields["name"] = self.call
         if self.position:
             fields["at"] = self.position
+        if self.batch:
+            fields["with"] = self.batch
         if self.arguments is not None:
             fields["restored_args" if self.has_restored else "args"] = self.arguments
         if self.hashes:
@@ -130,6 +134,7 @@ def read_header(step: Step) -> Header | None:
         parents=tuple(fields.get("in", ())),
         call=fields.get("name", ""),
         position=fields.get("at", ""),
+        batch=fields.get("with", 0),
         arguments=fields.get("args", fields.get("restored_args")),
         instances=fields.get("new"),
         has_restored="restored_args" in fields,

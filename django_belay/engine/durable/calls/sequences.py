@@ -61,6 +61,7 @@ class CallSequence:
         owner: The asyncio task or the thread that runs the sequence.
         submitted_at: The monotonic time at which the sequence's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
+        batch: The number of the first call that was made since one last started, or 0.
         bypassed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
         counts: The number of other calls so far, by name, and of equal ``@step`` calls.
         tasks: The paths of the tasks that the sequence has created.
@@ -82,6 +83,7 @@ class CallSequence:
     owner: object = None
     submitted_at: float | None = None
     steps: int = 0
+    batch: int = 0
     bypassed: tuple[int, ...] = ()
     counts: dict[Hashable, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)

@@ -153,6 +153,7 @@ class StepCall:
             number = forced.number_step(history, outer, definition.name, arguments)
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
+            batch, outer.batch = outer.batch, outer.batch or number
             self._arguments = arguments
             self._occurrence = outer.count((definition.name, frozenset(arguments.items())))
         if history.loaded and calls.keys.has_unfinished:
@@ -169,6 +170,7 @@ class StepCall:
         self._inner_header = Header(
             parents=(*outer.parents, name), call=name, position=position, arguments=arguments, hashes=hashes
         )
+        self._header.batch = self._inner_header.batch = batch
         forced.warn_if_skipped(history, attempt.job, name)
         handlers.note_call(calls, name)
         if definition.undo:
@@ -213,6 +215,7 @@ class StepCall:
         return self._calls.keys.claim(self._name, self._outer.path, self._digest)
 
     def run(self, function: Callable[[], Any]) -> Any:
+        self._outer.batch = 0
         with self._calls.durable():
             if self._is_recorded():
                 return self._attempt.run_step(self._name, self._replay)
@@ -278,6 +281,7 @@ class StepCall:
         return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        self._outer.batch = 0
         coordinator = self._attempt.coordinator
         if self._calls.caught:
             async with coordinator.in_order():
@@ -522,6 +526,8 @@ class StepCall:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
         if not self._history.unreached:
             return
+        if self._attempt.services.options.strict_replay == "freeze" and not self._calls.cleanup.is_requested:
+            yield from self._delays_for_gap()
         position = self._header.position
         sequence = self._outer
         # If the calling task has no record either, it is the task that may have taken another's place.
@@ -540,6 +546,20 @@ class StepCall:
                     f"an earlier run started {min(unreached)!r} at this point",
                     "The job must create the same tasks in every run. ",
                 )
+            yield TICK_S
+
+    def _delays_for_gap(self) -> Iterator[float]:
+        """Keep changed code from running a step in a gap of the history, which a rollback could not repair."""
+        history, position = self._history, self._header.position
+        earlier = history.gaps.find_rolled_back(self._name, position)
+        if earlier and earlier != self._name:
+            self._raise_mismatch(f"an earlier run called {earlier!r} at this point")
+        later = history.gaps.find_overtaker(position)
+        deadline = time.monotonic() + TASK_DELAY_S
+        while later and later.call in history.unreached[later.position]:
+            # Code that is waiting for this step cannot make the later call.
+            if self._outer.owner is get_caller() or time.monotonic() > deadline:
+                self._raise_mismatch(f"an earlier run called {later.call!r} before it started a step here")
             yield TICK_S
 
     def _raise_mismatch(self, problem: str, advice: str = "", *, detail: str = "") -> NoReturn:

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.history.gaps import Gaps
 from django_belay.engine.telemetry import worker_log
 from django_belay.records.compensations import DECLARED, ENDED
 from django_belay.records.handled_error import HandledError
@@ -207,6 +208,10 @@ class History:
     def _is_awaited(self, name: str) -> bool:
         is_expected = self._is_unused_call(name) or (name.startswith(WOKE) and name not in self.used)
         return is_expected and name not in self._inside_finished
+
+    @cached_property
+    def gaps(self) -> Gaps:
+        return Gaps(self._loaded, self.calls)
 
     @cached_property
     def _inside_finished(self) -> set[str]:
