@@ -54,7 +54,8 @@ class Story:
 
     def summarize(self, job_id):
         """Return the events of a job's order, which includes its forks, children and cleanup jobs."""
-        return [text for subject, text in self.events if self.get_order(subject) == self.get_order(job_id)]
+        orders = (None, self.get_order(job_id))
+        return [text for subject, text in self.events if self.get_order(subject) in orders]
 
 
 class Ledger(Story):

@@ -28,12 +28,12 @@ def list_jobs(**filters):
 class Simulation:
     """The orders use ``ctx.on_abort()``."""
 
-    ledger_class = Ledger
+    ledger_class, worker_class = Ledger, Worker
 
     def __init__(self, seed, clock):
         self.random, self.clock, self.ledger = random.Random(seed), clock, self.ledger_class()
         self.forks = 0
-        self.workers = [Worker(self.ledger, self.random) for _ in range(2)]
+        self.workers = [self.worker_class(self.ledger, self.random) for _ in range(2)]
 
     def play(self):
         for order in range(ORDERS):

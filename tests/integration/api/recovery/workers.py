@@ -16,8 +16,6 @@ class Declined(Exception):
     """An error that fails a job without a retry."""
 
 
-#: The probability of each event at each point of a run. A worker picks one of the values.
-RATES = {"pause": (0.05, 0.25), "crash": (0.01, 0.06), ConnectionError: (0.02, 0.12), Declined: (0.01, 0.05)}
 TIMEOUT_S = 60
 
 
@@ -31,10 +29,18 @@ class Worker(threading.Thread):
             such work behind, so the run doesn't die until its next ``hazard()``.
     """
 
+    #: The probability of each event at each point of a run. A worker picks one of the values.
+    rates = {
+        "pause": (0.05, 0.25),
+        "crash": (0.01, 0.06),
+        ConnectionError: (0.02, 0.12),
+        Declined: (0.01, 0.05),
+    }
+
     def __init__(self, ledger, random):
         super().__init__(daemon=True)
         self.ledger, self._random = ledger, random
-        self._rates = {event: random.choice(rates) for event, rates in RATES.items()}
+        self._rates = {event: random.choice(rates) for event, rates in self.rates.items()}
         self.is_busy = self.is_calm = self.is_dead = self._is_stopped = False
         self.storage = self.job_id = self.unprotected_job = self._error = None
         self._may_move, self._has_moved = threading.Semaphore(0), threading.Semaphore(0)

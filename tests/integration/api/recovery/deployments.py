@@ -1,0 +1,196 @@
+"""A team that deploys and rolls back at random, while two workers run its orders."""
+
+from io import StringIO
+
+from django.core.management import call_command
+
+from django_belay.contract.state import INCOMPLETE
+from django_belay.engine.outcomes import RECORDED_FAILURE
+from django_belay.engine.run import current_run
+from django_belay.exceptions import JobError, ReplayDiverged, Shutdown, StepMismatch
+from django_belay.problems import find_problems
+from tests.integration.api.recovery import shop
+from tests.integration.api.recovery.payments import PaymentLedger
+from tests.integration.api.recovery.releases import PAYMENTS, Release
+from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
+from tests.integration.api.recovery.workers import Declined, Worker
+
+ORDERS, MOVES, MAX_RELEASES = 3, 60, 7
+
+
+class ShopWorker(Worker):
+    """A worker whose code can change between attempts.
+
+    Attributes:
+        release: The code of its current attempt.
+        installed: The code of its next attempt.
+        was_disturbed: Whether its latest attempt ended early.
+    """
+
+    rates = {
+        "pause": (0.05, 0.2),
+        "crash": (0.01, 0.03),
+        Shutdown: (0.05, 0.2),
+        ConnectionError: (0.03, 0.1),
+        Declined: (0, 0.02),
+    }
+
+    def _run_attempt(self):
+        self.release = self.installed
+        super()._run_attempt()
+
+    def _report(self, run):
+        if self.is_dead:
+            return
+        self.was_disturbed = run.outcome in ("retry", "snooze")
+        self.ledger.tell(run.job_id, f"is {run.state}" + (f": {run.error!r:.200}" if run.error else ""))
+        if isinstance(run.error, StepMismatch | ReplayDiverged):
+            self.ledger.note_mismatch(run.job_id)
+        elif isinstance(run.error, JobError) or RECORDED_FAILURE in getattr(run.error, "__notes__", ()):
+            self.ledger.note_failure(run.job_id)  # A child's failure is checked for the child.
+        elif isinstance(run.error, ConnectionError):
+            self.ledger.note_setback(run.job_id)
+        else:
+            self.ledger.require(isinstance(run.error, Declined | None), run.job_id, f"raised {run.error!r}")
+        if run.state == "failed":
+            self.ledger.require_real_failure(run.job_id, "failed")
+
+    def maybe_die(self, where):
+        try:
+            super().maybe_die(where)
+        finally:
+            if self.is_dead:
+                self.was_disturbed = True
+                self.ledger.note_setback(self.job_id)
+
+    def hazard(self, where):
+        """Also stop cleanly, as a worker does when its grace period ends."""
+        try:
+            super().hazard(where)
+        except (ConnectionError, Declined) as error:
+            self.ledger.tell(self.job_id, f"gets {error!r}")
+            if isinstance(error, Declined):
+                self.ledger.note_failure(self.job_id)
+            raise
+        if self._happens(Shutdown):
+            self.ledger.tell(self.job_id, f"is STOPPED {where}")
+            current_run.get().pending = Shutdown
+            raise Shutdown
+
+
+class DeploymentSimulation(Simulation):
+    """The code changes under the orders. In some seeds, the team follows the manual, and no job may freeze."""
+
+    ledger_class, worker_class = PaymentLedger, ShopWorker
+
+    def __init__(self, seed, clock):
+        super().__init__(seed, clock)
+        self.releases = [Release.create(self.random)]
+        self.is_careful = self.random.random() < 0.25
+        self.orders = 0
+        self.ledger.tell(None, f"has {self.releases[0]}: {self.releases[0].scopes}")
+        self.install(self.releases[0], self.workers)
+
+    def play(self):
+        self.enqueue_next()
+        weights = {self.work: 24, self.wait: 5, self.signal: 2, self.enqueue_next: 3, self.deploy: 1}
+        weights |= {self.finish_rollout: 2, self.roll_back: 2, self.resume: 1, self.cancel: 0.3}
+        for move in self.random.choices(list(weights), list(weights.values()), k=MOVES):
+            if not self.ledger.faults:
+                move()
+        if not self.ledger.faults:
+            self.finish()
+        if not self.ledger.faults:
+            self.audit()
+
+    def work(self):
+        """Often deploy just as a run has left a step unfinished."""
+        worker = self.random.choice(self.workers)
+        worker.was_disturbed = False
+        worker.advance()
+        if worker.was_disturbed and not worker.is_calm and self.random.random() < 0.5:
+            self.deploy()
+
+    def enqueue_next(self):
+        if self.orders < ORDERS:
+            self.orders += 1
+            job = self.random.choice([shop.checkout, shop.acheckout])
+            self.ledger.tell(job.enqueue(f"order {self.orders}").id, f"is enqueued: {job.kind}")
+
+    def install(self, release, workers):
+        self.current = release
+        for worker in workers:
+            worker.installed = release
+
+    def deploy(self):
+        """Change the code. Unless the team is careful, one worker may keep its old code for a while."""
+        if len(self.releases) < MAX_RELEASES:
+            release = self.current.change(len(self.releases) + 1, self.random)
+            while self.is_careful and not release.guarded_from:
+                release = self.current.change(release.number, self.random)
+            self.releases.append(release)
+            self.ledger.tell(None, f"INSTALLS {release}: {release.scopes}")
+            self.install(release, self.workers[: 2 if self.is_careful else self.random.choice([1, 2])])
+
+    def finish_rollout(self):
+        self.install(self.current, self.workers)
+
+    def roll_back(self):
+        if not self.is_careful:
+            self.install(self.random.choice(self.releases), self.workers)
+
+    def resume(self):
+        if frozen := self.list_orders("paused"):
+            for order in frozen:
+                self.ledger.tell(order.id, "is RESUMED")
+            call_command("belay_jobs", "unfreeze", "--mismatched", stdout=StringIO())
+
+    def cancel_order(self, order, *, tree=False):
+        for one in self.list_orders():
+            if one.id == order.id or (tree and one.job.parent_id == order.id):
+                self.ledger.note_failure(one.id)
+        super().cancel_order(order, tree=tree)
+
+    def finish(self):
+        """Stop injecting faults. While jobs are frozen, restore each release in turn and resume them."""
+        for worker in self.workers:
+            worker.is_calm = True
+        self.finish_rollout()
+        self.settle()
+        for release in reversed(self.releases):
+            if self.list_orders("paused") and not self.ledger.faults:
+                self.check_visible()
+                self.install(release, self.workers)
+                self.resume()
+                self.settle()
+        for one in reversed(list_jobs(states=INCOMPLETE)):  # A frozen child comes before its parent.
+            self.ledger.require(False, one.id, f"remained {one.state} under every release")
+
+    def check_visible(self):
+        keys = [problem.key for problem in find_problems()]
+        for one in self.list_orders("paused"):
+            is_visible = any(key.startswith(f"mismatch:{one.job.kind}:") for key in keys)
+            self.ledger.require(is_visible, one.id, "is frozen without a problem")
+
+    def settle(self):
+        idle = 0
+        while idle < 2 and not self.ledger.faults:
+            length = len(self.ledger.events)
+            self.wait()
+            self.signal()
+            self.work()
+            self.ledger.require(length < MAX_EVENTS, self.ledger.events[-1][0], "never finishes")
+            idle = idle + 1 if len(self.ledger.events) == length else 0
+
+    def audit(self):
+        for one in self.list_orders():
+            scope = "job" if one.job.parent_id is None else "child"
+            self.ledger.audit(one, set(self.list_purchases(scope, one.job.input["order"])))
+
+    def list_purchases(self, scope, order):
+        """Yield the purchases of a job. No release adds or removes one."""
+        for line in self.releases[0].scopes[scope]:
+            if line.part in PAYMENTS:
+                yield from shop.list_purchases(order, line.part)
+            elif line.part in ("step", "gather", "block"):
+                yield from self.list_purchases(line.part, f"{order}.{line.part}")

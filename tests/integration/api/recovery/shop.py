@@ -1,0 +1,221 @@
+"""A shop whose jobs run the lines of their worker's release. Each step has an async twin with the same options.
+
+A *purchase* names one line of one order, and must be charged once. No argument depends on the position of its call.
+"""
+
+import asyncio
+from functools import partial
+from threading import current_thread as worker
+
+from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+from django_belay import apatched, current_async_context, current_context, current_step, job, patched, step
+from django_belay.exceptions import StepMismatch
+from tests.integration.api.recovery.jobs import hazard
+from tests.integration.api.recovery.workers import Declined
+
+RATES = {"shop": "1/m"}
+RETRIES = {"max_attempts": 2, "backoff": [1], "retry_on": ConnectionError}
+MAX_ATTEMPTS = 3
+STEPS, ASYNC_STEPS = {}, {}
+
+
+def request_charge(purchase):
+    hazard(f"before it charges {purchase}")
+    charge = worker().ledger.charge(current_context().id, purchase, current_step())
+    hazard(f"after it charged {purchase}")
+    return charge
+
+
+def do_harmless_work(purchase):
+    hazard(f"in {purchase}")
+
+
+def insert(purchase):
+    """Write a row, so that a rollback removes the step's record."""
+    Group.objects.get_or_create(name=purchase)
+    do_harmless_work(purchase)
+
+
+def insert_and_charge(purchase):
+    insert(purchase)
+    return request_charge(purchase)
+
+
+@step
+def refund(purchase: str, result: str | None) -> None:
+    worker().pause_or_die(f"before it refunds {purchase}")
+    worker().ledger.refund(current_context().id, purchase, result, current_step().idempotency_key)
+    worker().pause_or_die(f"after it refunded {purchase}")
+
+
+@step
+def release_stock(purchase: str) -> None:
+    worker().ledger.require_real_failure(current_context().id, f"released the stock of {purchase}")
+
+
+def define(name, action, **options):
+    def function(order: str, purchase: str) -> str | None:
+        return action(purchase)
+
+    async def afunction(order: str, purchase: str) -> str | None:
+        if action is request_charge:
+            current_step()  # Async code usually asks for its key on the event loop.
+        return await sync_to_async(action)(purchase)
+
+    STEPS[name] = step(name=name, **options)(function)
+    ASYNC_STEPS[name] = step(name=f"a{name}", **options)(afunction)
+
+
+define("fraud", do_harmless_work)
+define("label", do_harmless_work, **RETRIES)
+define("lookup", do_harmless_work, rate="shop")
+define("reserve", insert, undo=release_stock)
+define("pay", request_charge, undo=refund)
+define("pay_with_retries", request_charge, undo=refund, **RETRIES)
+define("pay_with_rate", request_charge, undo=refund, rate="shop")
+define("pay_by_reference", request_charge, undo=refund, undo_unfinished=True)
+define("pay_for_good", request_charge, undo=refund, undo_unfinished=True)
+define("pay_and_insert", insert_and_charge, undo=refund, undo_unfinished=True)
+# Only their occurrence tells the two instalments apart.
+define("pay_in_instalments", request_charge, undo=refund, ignore_args="purchase")
+
+
+def list_purchases(order, part):
+    return [f"{order}.{part}{suffix}" for suffix in ([".1", ".2"] if part == "pay_in_instalments" else [""])]
+
+
+def get_lines(scope):
+    return worker().release.scopes[scope]
+
+
+def run_lines(scope, order):
+    for line in get_lines(scope):
+        if all(patched(patch) == result for patch, result in line.guards.items()):
+            run_part(line.part, order)
+
+
+def run_part(part, order):
+    ctx = current_context()
+    match part:
+        case "signal":
+            ctx.wait_signal("packed")
+        case "sleep":
+            ctx.sleep("cooling-off", 60)
+        case "child":
+            ctx.call(subcontract, f"{order}.child")
+        case "step":
+            outer_step(f"{order}.step")
+        case "gather":
+            run_lines("gather", f"{order}.gather")
+        case "block":
+            with transaction.atomic():
+                run_lines("block", f"{order}.block")
+                hazard("in a block")
+        case _:
+            for purchase in list_purchases(order, part):
+                STEPS[part](order, purchase)
+            if part == "pay_for_good":
+                worker().ledger.withdraw(ctx.id, purchase)
+                ctx.withdraw_undo(STEPS[part], order, purchase)
+                transaction.on_commit(partial(worker().ledger.note_withdrawn, purchase))
+
+
+@step(**RETRIES)
+def outer_step(order: str) -> None:
+    run_lines("step", order)
+    hazard("at the end of outer_step")
+
+
+async def is_chosen(line):
+    for patch, result in line.guards.items():
+        if await apatched(patch) != result:
+            return False
+    return True
+
+
+async def arun_lines(scope, order):
+    for line in await sync_to_async(get_lines)(scope):
+        if await is_chosen(line):
+            await arun_part(line.part, order)
+
+
+async def arun_part(part, order):
+    ctx = current_async_context()
+    match part:
+        case "signal":
+            await ctx.wait_signal("packed")
+        case "sleep":
+            await ctx.sleep("cooling-off", 60)
+        case "child":
+            await ctx.call(subcontract, f"{order}.child")
+        case "step":
+            await aouter_step(f"{order}.step")
+        case "gather":
+            chosen = [line.part for line in await sync_to_async(get_lines)(part) if await is_chosen(line)]
+            await gather(chosen, f"{order}.gather")
+        case "block":
+            await sync_to_async(run_part)(part, order)
+        case _:
+            for purchase in list_purchases(order, part):
+                await ASYNC_STEPS[part](order, purchase)
+            if part == "pay_for_good":
+                ledger = await sync_to_async(lambda: worker().ledger)()
+                await sync_to_async(ledger.withdraw)(ctx.id, purchase)
+                await ctx.withdraw_undo(ASYNC_STEPS[part], order, purchase)
+                ledger.note_withdrawn(purchase)
+
+
+async def gather(parts, order):
+    coroutines = []
+    try:
+        for part in parts:
+            coroutines.append(create_coroutine(part, order))
+    except StepMismatch:
+        for coroutine in coroutines:  # Python would warn that it was never awaited.
+            coroutine.close()
+        raise
+    await asyncio.gather(*coroutines)
+
+
+def create_coroutine(part, order):
+    """Return a step's own coroutine or, for a part that makes several calls, one that is named after it."""
+    if part not in ("pay_for_good", "pay_in_instalments"):
+        return ASYNC_STEPS[part](order, f"{order}.{part}")
+    return arun_part(part, order)
+
+
+@step(**RETRIES)
+async def aouter_step(order: str) -> None:
+    await arun_lines("step", order)
+    await sync_to_async(hazard)("at the end of outer_step")
+
+
+define_job = partial(job, max_attempts=MAX_ATTEMPTS, backoff=[1], give_up_on=Declined)
+
+
+def begin():
+    worker().ledger.begin(current_context().id, worker().release)
+
+
+@define_job(kind="recovery.checkout")
+def checkout(order: str) -> None:
+    begin()
+    run_lines("job", order)
+    hazard("at its end")
+
+
+@define_job(kind="recovery.acheckout")
+async def acheckout(order: str) -> None:
+    await sync_to_async(begin)()
+    await arun_lines("job", order)
+    await sync_to_async(hazard)("at its end")
+
+
+@define_job(kind="recovery.subcontract")
+def subcontract(order: str) -> None:
+    begin()
+    run_lines("child", order)
+    hazard("at its end")
