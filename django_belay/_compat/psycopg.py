@@ -39,6 +39,7 @@ class BoundedConnection(psycopg.Connection[Any]):
     has_required_settings: bool = True  # Whether the session has the settings that the statements rely on.
     has_generic_plans: bool = False  # Whether the session forces generic plans.
     can_prepare: bool = False
+    is_listening: bool = False
     can_pipeline: bool = psycopg.capabilities.has_pipeline()  # It needs libpq 14.
     prepared: set[str]
     _original: psycopg.Connection[Any]

@@ -1,12 +1,16 @@
 """Workers leave room for the site on a server that allows few connections."""
 
+import math
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from datetime import timedelta
+from unittest import mock
 
 import psycopg
 import pytest
 
+from django_belay.contract.names import channel
+from django_belay.contract.notification import Poke
 from django_belay.db import postgres
 from django_belay.db.job_connections import pool as job_pool
 from django_belay.db.job_connections.budget import Budget
@@ -18,9 +22,13 @@ from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.registry import Registry
 from django_belay.storage.postgres import pool as own_pool
 from django_belay.storage.postgres import schema
+from django_belay.storage.postgres.capacity import read_limits
 from tests.integration.workers import eventually
+from tests.unit.engine.factories import make_run
 
 OPEN = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+
+POKE = '{"t":"p","q":"mail"}'
 
 
 @pytest.fixture
@@ -76,6 +84,27 @@ def test_short_statements_share_one_connection(small_plan, project, monkeypatch)
         with ThreadPoolExecutor(8) as threads:
             list(threads.map(session.run, ["read_clock"] * 200))
         assert session._pool.get_stats()["connections_num"] == 1
+
+
+def test_supervisor_listens_on_its_only_connection(small_plan, project, monkeypatch):
+    params = small_plan("ROLE", 1)
+    monkeypatch.setattr(postgres, "connection_source", lambda alias: params)
+    with postgres.storage_for_supervisor() as storage, project.connect() as admin:
+        storage.read_clock()
+        with closing(storage.listener()) as listener:
+            for _ in range(2):
+                eventually(lambda: listener.wait(0) is None)
+                assert listener.wait(0) == []
+                for is_busy in (False, True):
+                    admin.execute("SELECT pg_notify(%s, %s)", [channel(params["dbname"]), POKE])
+                    if is_busy:  # Its statement reads the notification from the socket.
+                        storage.read_clock()
+                    assert listener.wait(60) == [Poke(queue="mail")]
+                admin.execute(
+                    "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = %s",
+                    [params["user"]],
+                )
+        assert listener.wait(60) == []
 
 
 def test_leases_are_renewed_during_a_slow_sweep(small_plan, project, monkeypatch):
@@ -152,12 +181,19 @@ def test_jobs_make_way_for_clients_that_connect_later(
             monkeypatch.undo()
 
 
-@pytest.mark.parametrize(("free", "expected"), [(4, 2), (3, 1), (1, 1)])
-def test_only_the_first_job_of_a_process_takes_one_of_the_last_connections(small_plan, free, expected):
+@pytest.mark.parametrize(
+    ("free", "isolated", "expected"), [(4, 0, 2), (3, 0, 1), (1, 0, 1), (8, 0, 4), (10, 1, 2), (9, 1, 1)]
+)
+def test_only_the_first_job_takes_one_of_the_last_connections(
+    small_plan, monkeypatch, free, isolated, expected
+):
+    monkeypatch.setattr("django_belay.db.job_connections.budget.STARTING_S", 600)
     params = small_plan("ROLE", 20)
-    budget = Budget("default", shares=1, configured=None, pool_size=None, logs=False)
+    budget = Budget("default", shares=2, configured=None, pool_size=None, logs=False)
     pool = job_pool.Pool(budget, expects_writes=True)
     with ExitStack() as stack:
+        if isolated:
+            stack.enter_context(budget.reserve(isolated, make_run(), 0))
         for _ in range(20 - free):
             stack.enter_context(psycopg.connect(**params))
         for _ in range(expected):
@@ -167,6 +203,23 @@ def test_only_the_first_job_of_a_process_takes_one_of_the_last_connections(small
         with pytest.raises(psycopg.OperationalError) as raised:
             pool.get(params)
         assert is_server_full(raised.value)
+
+
+def test_job_without_room_does_not_connect_to_count(small_plan):
+    params = small_plan("ROLE", 5)
+    budget = Budget("default", shares=1, configured=None, pool_size=None, logs=False)
+    budget.in_use = 2
+    with ExitStack() as stack:
+        lent, *others = [stack.enter_context(psycopg.connect(**params, autocommit=True)) for _ in range(3)]
+        pool = job_pool.Pool(budget, expects_writes=True, lend=lambda: nullcontext(lent))
+        stack.enter_context(pool.get(params).connection)
+        pool._counted_at = -math.inf
+        with mock.patch("psycopg.connect", None), pytest.raises(job_pool.ServerFull):
+            pool.get(params)
+        for other in others:
+            other.close()
+        eventually(lambda: read_limits(lent)[-1].used == 2)
+        stack.enter_context(pool.get(params).connection)
 
 
 def test_default_worker_runs_ten_jobs_at_once_and_leaves_a_fifth(project):

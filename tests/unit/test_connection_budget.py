@@ -1,4 +1,5 @@
 import threading
+from types import SimpleNamespace
 
 from django_belay.db.job_connections.budget import Budget
 from tests.unit.engine.factories import make_run
@@ -34,3 +35,13 @@ def test_full_budget_has_no_waiters_until_a_job_asks():
     budget.release()
     job.join(5)
     assert not budget.has_waiters()
+
+
+def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr("django_belay.db.job_connections.budget.time", clock)
+    budget, kept = Budget("default", shares=2, configured=None, pool_size=None, logs=False), []
+    for now in (0, 4, 8, 12, 16, 30):  # noqa: B007 - the clock reads it
+        with budget.reserve(1, make_run(), 0):
+            kept.append(budget.count_kept_free())
+    assert kept == [8, 8, 8, 8, 2, 8]

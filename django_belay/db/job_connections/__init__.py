@@ -160,7 +160,7 @@ class JobConnections:
         alias = connection.alias
         holds_jobs = _holds_jobs(alias)
         pool = self._pools.get(alias) or self._pools.setdefault(
-            alias, Pool(self._budget(alias), expects_writes=holds_jobs)
+            alias, Pool(self._budget(alias), expects_writes=holds_jobs, lend=_borrow if holds_jobs else None)
         )
         connection._belay_binding = PostgresBinding(
             connection, pool, self._is_job_thread, holds_jobs=holds_jobs
@@ -187,13 +187,18 @@ def _count_connections(run: Run) -> int:
     return 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
 
 
+def _borrow() -> AbstractContextManager[Any]:
+    from django_belay.db.postgres import get_storage_session
+
+    return get_storage_session().borrow()
+
+
 def _connect_to_count() -> AbstractContextManager[Any]:
     """Borrow a connection of the storage if the default database's limits apply to it, or else open one."""
     from django_belay.db.connect import open_connection
-    from django_belay.db.postgres import get_storage_session
 
     if _holds_jobs(DEFAULT_DB_ALIAS):
-        return get_storage_session().borrow()
+        return _borrow()
     return closing(open_connection(DEFAULT_DB_ALIAS, _COUNT_PARAMS))
 
 

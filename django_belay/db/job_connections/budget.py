@@ -23,6 +23,11 @@ HIGH_WATER = 0.8
 MINIMUM = 2
 #: Only its first connection may be one of the server's last.
 LAST_CONNECTIONS = 2
+#: When isolated jobs begin to run, threads leave up to this many more for ``STARTING_S``.
+MAX_EXPECTED = 6
+STARTING_S = 15.0
+#: An unused connection is closed after this long, also in the process of an isolated job.
+IDLE_S = 5.0
 #: The capacity of a server with default settings, assumed until the real one is known.
 DEFAULT_CAPACITY = 97
 
@@ -58,6 +63,8 @@ class Budget:
         self.on_wait: Callable[[], None] = lambda: None
         self.in_use = 0
         self._reserved = 0
+        # When isolated jobs began to run after a pause, and when one last finished.
+        self._starting_at = self._finished_at = -math.inf
         self._warned_at = -math.inf
         # When the server was last full, and how many connections this process held then.
         self._full_at = -math.inf
@@ -85,9 +92,18 @@ class Budget:
             reason,
         )
 
+    def count_kept_free(self) -> int:
+        """Return how many of the server's connections must stay free if jobs hold more than one.
+
+        Isolated jobs connect some time after they are admitted. When they begin to run here, every other process
+        of this worker and of a second one may be about to connect for one of them and for a thread.
+        """
+        is_starting = time.monotonic() - self._starting_at < STARTING_S
+        return LAST_CONNECTIONS + (min(2 * (2 * self._shares - 1), MAX_EXPECTED) if is_starting else 0)
+
     def is_exempt(self, opened: int, free: float) -> bool:
         """Return whether jobs may exceed ``HIGH_WATER`` with ``opened`` connections, which leave ``free``."""
-        allowed = MINIMUM if free >= LAST_CONNECTIONS else 1
+        allowed = MINIMUM if free >= self.count_kept_free() else 1
         return min(self.in_use, opened) <= allowed or bool(self._configured)
 
     def has_waiters(self) -> bool:
@@ -142,6 +158,8 @@ class Budget:
         def take() -> bool:
             granted = force or self._has_room(count)
             if granted:
+                if not self._reserved and time.monotonic() - self._finished_at > IDLE_S:
+                    self._starting_at = time.monotonic()
                 self._reserved += count
             return granted
 
@@ -154,6 +172,7 @@ class Budget:
             with self._lock:
                 if granted:
                     self._reserved -= count
+                    self._finished_at = time.monotonic()
                 self._wake_next()
 
     def _limit_for(self, capacity: int | None) -> float:

@@ -12,7 +12,8 @@ import os
 import threading
 import time
 from bisect import bisect
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from operator import attrgetter
@@ -24,14 +25,14 @@ from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
 from django_belay._platform import channels, processes
-from django_belay.db.job_connections.budget import Budget, find_room
+from django_belay.db.job_connections.budget import IDLE_S, Budget, find_room
 from django_belay.engine.loop import Loop
+from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.capacity import Limit, read_limits
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.statements import statement
 from django_belay.utils import cores
 
-IDLE_S = 5.0
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
 LIFETIME_S = 60.0
 #: Behind a pooler, an open connection may occupy a server connection that another client is waiting for.
@@ -41,6 +42,8 @@ RESET_S = 0.01
 RESET_TIMEOUT_S = 5.0
 #: Limits how far a burst of jobs can overshoot before it sees that the server is full.
 CONCURRENT_CONNECTS = 4
+#: With less room than this, they connect one at a time, and count first.
+LITTLE_ROOM = 8
 #: While jobs take connections, the server's free connections are counted this often.
 COUNT_INTERVAL_S = 0.5
 
@@ -55,6 +58,8 @@ _RESET = sql.SQL("""
     $$; END $reset$;
     SELECT FROM pg_prepared_statement() WHERE from_sql
 """)
+
+Lend = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
 
 
 class ServerFull(psycopg.OperationalError):
@@ -75,14 +80,18 @@ class Session:
 class Pool:
     """The idle connections and the budget of one database alias.
 
+    Args:
+        lend: Lends a connection that is already open and has the same limits.
+
     Attributes:
         is_direct: Whether connections reach PostgreSQL without a pooler, or ``None`` if not yet known.
             Behind a transaction pooler, a reset would reach another client's session.
         holders: The bindings that have a connection now.
     """
 
-    def __init__(self, budget: Budget, *, expects_writes: bool) -> None:
+    def __init__(self, budget: Budget, *, expects_writes: bool, lend: Lend | None = None) -> None:
         self.budget = budget
+        self._lend = lend
         self._expects_writes = expects_writes
         self.is_direct: bool | None = None
         self.holders: set[object] = set()
@@ -90,6 +99,7 @@ class Pool:
         self._idle: list[Session] = []
         self._lock = threading.Lock()
         self._connecting = threading.Semaphore(CONCURRENT_CONNECTS)
+        self._one_at_a_time = threading.Lock()
         self._closer: Loop | None = None
         self._forked_at = 0.0
         self._opened: WeakSet[psycopg.Connection[Any]] = WeakSet()
@@ -177,9 +187,9 @@ class Pool:
     def count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
         """Count the server's connections, using any that connects as this pool's do."""
         limits = read_limits(connection)
-        self._room = find_room(limits)
-        self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
         free = min((capacity - used for capacity, used in limits), default=math.inf)
+        self._room = min(find_room(limits), free - self.budget.count_kept_free())
+        self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
         self._left_by_others = self._count_own() + free
         return limits
 
@@ -206,10 +216,8 @@ class Pool:
             raise ServerFull
 
     def _connect_within_budget(self, params: dict[str, Any]) -> psycopg.Connection[Any]:
-        with self._connecting:
-            # Counting takes a connection, so do not open one just for that while jobs that reuse theirs count.
-            is_outdated = time.monotonic() - self._counted_at > 2 * COUNT_INTERVAL_S
-            if is_outdated or self._is_exempt(opening=1) or self._count_own() < self._ceiling:
+        with self._connecting, self._one_at_a_time if self._room < LITTLE_ROOM else nullcontext():
+            if self._may_connect():
                 connection = psycopg.connect(**params)
                 with self._lock:
                     self._opened.add(connection)
@@ -218,6 +226,15 @@ class Pool:
                     return connection
                 connection.close()
             raise ServerFull
+
+    def _may_connect(self) -> bool:
+        """Return whether a new connection is likely to have room. It counts again once it is open."""
+        if self._room < LITTLE_ROOM and self._lend and not self.budget.is_exempt(self._count_own() + 1, 0):
+            # A connection that is opened only to count could be the server's last.
+            with suppress(psycopg.Error, StorageError), self._lend() as connection:
+                self.count(connection)
+        is_outdated = time.monotonic() - self._counted_at > 2 * COUNT_INTERVAL_S
+        return is_outdated or self._is_exempt(opening=1) or self._count_own() < self._ceiling
 
     def _take_idle(self) -> Session | None:
         """Return the newest session whose reset has had time to finish, or else the oldest.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterable
 from typing import Any, Final
 
 import psycopg
@@ -75,11 +76,8 @@ class PostgresListener:
         try:
             if not self._allow_pooler and is_pooled(connection):
                 raise psycopg.NotSupportedError(POOLER_MESSAGE)
-            row = connection.execute("SELECT current_database()::text").fetchone()
-            assert row is not None
             connection.execute("SET idle_session_timeout = 0")  # This connection is idle by design.
-            # The name contains only ASCII letters, digits and underscores. Quoting preserves its case.
-            connection.execute(f'LISTEN "{channel(row[0])}"')
+            start_listening(connection)
         except BaseException:
             connection.close()
             raise
@@ -96,8 +94,7 @@ class PostgresListener:
             self._record_failure(error)
             self._disconnect()
             return None
-        decoded = (decode_notification(message.payload) for message in arrived)
-        return [notification for notification in dict.fromkeys(decoded) if notification is not None]
+        return decode_all(arrived)
 
     def _record_failure(self, error: psycopg.Error) -> None:
         self._retry_at = time.monotonic() + self._backoff.next_s()
@@ -109,3 +106,15 @@ class PostgresListener:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+
+def start_listening(connection: psycopg.Connection[Any]) -> None:
+    [(database,)] = connection.execute("SELECT current_database()::text").fetchall()
+    # The name contains only ASCII letters, digits and underscores. Quoting preserves its case.
+    connection.execute(f'LISTEN "{channel(database)}"')
+
+
+def decode_all(messages: Iterable[psycopg.Notify]) -> list[Notification]:
+    """Return the valid notifications, without duplicates."""
+    decoded = (decode_notification(message.payload) for message in messages)
+    return [notification for notification in dict.fromkeys(decoded) if notification is not None]

@@ -115,8 +115,13 @@ class PoolSession:
         with translate_errors(), self._connection() as connection, PipelinedTransaction(connection) as opened:
             yield opened
 
+    @property
+    def is_reduced_to_one(self) -> bool:
+        """Whether the server has proved so small that the pool normally holds one connection."""
+        return bool(self._allows_spare)
+
     def borrow(self) -> AbstractContextManager[BoundedConnection]:
-        """Lend a connection in autocommit mode, for queries about the server."""
+        """Lend a connection in autocommit mode, for LISTEN and for queries about the server."""
         return self._connection()
 
     def is_joined(self) -> bool:

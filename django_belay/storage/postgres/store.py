@@ -18,6 +18,8 @@ from django_belay.storage.postgres.insert import InsertMixin
 from django_belay.storage.postgres.leases import LeaseMixin
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.storage.postgres.messages import MessageMixin
+from django_belay.storage.postgres.pool import PoolSession
+from django_belay.storage.postgres.pool_listener import PoolListener
 from django_belay.storage.postgres.rates import RateMixin
 from django_belay.storage.postgres.read import ReadMixin
 from django_belay.storage.postgres.reconcile import ReconcileMixin
@@ -99,6 +101,9 @@ class PostgresStore(
     def listener(self) -> Listener | None:
         if self._listen_params is None:
             return None
+        session = self.session
+        if isinstance(session, PoolSession) and session.is_reduced_to_one and not self._listen_allow_pooler:
+            return PoolListener(session)
         return PostgresListener(self._listen_params, allow_pooler=self._listen_allow_pooler)
 
     def close(self) -> None:
