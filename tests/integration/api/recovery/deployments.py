@@ -15,7 +15,7 @@ from tests.integration.api.recovery.releases import PAYMENTS, Release
 from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
 from tests.integration.api.recovery.workers import Declined, Worker
 
-ORDERS, MOVES, MAX_RELEASES = 3, 60, 7
+ORDERS, MOVES, MAX_RELEASES = 3, 60, 8
 
 
 class ShopWorker(Worker):
@@ -24,7 +24,7 @@ class ShopWorker(Worker):
     Attributes:
         release: The code of its current attempt.
         installed: The code of its next attempt.
-        was_disturbed: Whether its latest attempt ended early.
+        stopped_in: The scope and the part that it has last left unfinished.
     """
 
     rates = {
@@ -42,7 +42,6 @@ class ShopWorker(Worker):
     def _report(self, run):
         if self.is_dead:
             return
-        self.was_disturbed = run.outcome in ("retry", "snooze")
         self.ledger.tell(run.job_id, f"is {run.state}" + (f": {run.error!r:.200}" if run.error else ""))
         if isinstance(run.error, StepMismatch | ReplayDiverged):
             self.ledger.note_mismatch(run.job_id)
@@ -60,7 +59,6 @@ class ShopWorker(Worker):
             super().maybe_die(where)
         finally:
             if self.is_dead:
-                self.was_disturbed = True
                 self.ledger.note_setback(self.job_id)
 
     def hazard(self, where):
@@ -93,7 +91,7 @@ class DeploymentSimulation(Simulation):
 
     def play(self):
         self.enqueue_next()
-        weights = {self.work: 24, self.wait: 5, self.signal: 2, self.enqueue_next: 3, self.deploy: 1}
+        weights = {self.work: 24, self.wait: 5, self.signal: 2, self.enqueue_next: 3, self.deploy: 2}
         weights |= {self.finish_rollout: 2, self.roll_back: 2, self.resume: 1, self.cancel: 0.3}
         for move in self.random.choices(list(weights), list(weights.values()), k=MOVES):
             if not self.ledger.faults:
@@ -104,12 +102,12 @@ class DeploymentSimulation(Simulation):
             self.audit()
 
     def work(self):
-        """Often deploy just as a run has left a step unfinished."""
+        """Often change the code around a step that a run has just left unfinished."""
         worker = self.random.choice(self.workers)
-        worker.was_disturbed = False
+        worker.stopped_in = None
         worker.advance()
-        if worker.was_disturbed and not worker.is_calm and self.random.random() < 0.5:
-            self.deploy()
+        if worker.stopped_in and self.random.random() < 0.6:
+            self.deploy(worker.stopped_in)
 
     def enqueue_next(self):
         if self.orders < ORDERS:
@@ -122,12 +120,11 @@ class DeploymentSimulation(Simulation):
         for worker in workers:
             worker.installed = release
 
-    def deploy(self):
+    def deploy(self, near=None):
         """Change the code. Unless the team is careful, one worker may keep its old code for a while."""
-        if len(self.releases) < MAX_RELEASES:
-            release = self.current.change(len(self.releases) + 1, self.random)
-            while self.is_careful and not release.guarded_from:
-                release = self.current.change(release.number, self.random)
+        if len(self.releases) < MAX_RELEASES and not self.workers[0].is_calm:
+            is_guarded = self.is_careful or self.random.random() < 0.3
+            release = self.current.change(len(self.releases) + 1, self.random, is_guarded, near)
             self.releases.append(release)
             self.ledger.tell(None, f"INSTALLS {release}: {release.scopes}")
             self.install(release, self.workers[: 2 if self.is_careful else self.random.choice([1, 2])])

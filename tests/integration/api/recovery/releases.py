@@ -67,10 +67,12 @@ class Release:
         scopes = {scope: compose(scope) for scope in SCOPES if scope in others}
         return cls(1, {"job": compose("job", *others), **scopes})
 
-    def change(self, number, random):
-        """Return a release with one step added, removed or moved."""
-        scope = random.choice(["job", *self.scopes])
-        lines, is_guarded = list(self.scopes[scope]), random.random() < 0.5
+    def change(self, number, random, is_guarded, near=None):
+        """Return a release with one step added, removed or moved, if possible just before a scope's part."""
+        scope, part = near or (random.choice(["job", *self.scopes]), None)
+        if scope != "job" and part and random.random() < 0.3:
+            scope, part = "job", scope
+        lines = list(self.scopes[scope])
         current = [line for line in lines if all(line.guards.values())]
         present = {line.part for line in lines}
         candidates = {
@@ -84,9 +86,8 @@ class Release:
             index = lines.index(line)
             lines[index : index + 1] = [line.guard(patch, False)] if is_guarded else []
         if kind != "remove":
-            index = min(
-                random.randint(0, len(lines)), random.randint(0, len(lines))
-            )  # Early lines move more.
+            places = (index for index, line in enumerate(lines) if line.part == part)
+            index = next(places, random.randint(0, len(lines)))
             lines.insert(index, line.guard(patch, True) if is_guarded else line)
         return Release(number, {**self.scopes, scope: lines}, self if is_guarded else None)
 

@@ -25,7 +25,8 @@ STEPS, ASYNC_STEPS = {}, {}
 def request_charge(purchase):
     hazard(f"before it charges {purchase}")
     charge = worker().ledger.charge(current_context().id, purchase, current_step())
-    hazard(f"after it charged {purchase}")
+    for _ in range(2):  # This is the worst moment to stop.
+        hazard(f"after it charged {purchase}")
     return charge
 
 
@@ -58,12 +59,16 @@ def release_stock(purchase: str) -> None:
 
 def define(name, action, **options):
     def function(order: str, purchase: str) -> str | None:
-        return action(purchase)
+        try:
+            return action(purchase)
+        except BaseException:
+            worker().stopped_in = order.rpartition(".")[2] if "." in order else "job", name
+            raise
 
     async def afunction(order: str, purchase: str) -> str | None:
         if action is request_charge:
             current_step()  # Async code usually asks for its key on the event loop.
-        return await sync_to_async(action)(purchase)
+        return await sync_to_async(function)(order, purchase)
 
     STEPS[name] = step(name=name, **options)(function)
     ASYNC_STEPS[name] = step(name=f"a{name}", **options)(afunction)
@@ -113,6 +118,7 @@ def run_part(part, order):
         case "block":
             with transaction.atomic():
                 run_lines("block", f"{order}.block")
+                worker().stopped_in = "block", get_lines("block")[0].part
                 hazard("in a block")
         case _:
             for purchase in list_purchases(order, part):
