@@ -202,4 +202,25 @@ PROTECTIONS: Final = (
         "Continued | Retried | Snoozed | Awaiting):",
         "tests/integration/api/test_frozen_mismatches.py::test_pending_cancellation_wins",
     ),
+    Protection(
+        "deployment model: a moved call keeps its key",
+        "engine/durable/calls/step_call.py",
+        "keys.format_key(self._attempt.job, self._claim.slot)",
+        "keys.format_key(self._attempt.job, self._name)",
+        "tests/integration/api/test_recovery_model.py::test_deployment_never_moves_money[2]",
+    ),
+    Protection(
+        "deployment model: a mismatch freezes the job",
+        "engine/outcomes.py",
+        "return classify_mismatch(outcome, difference, job)",
+        "return outcome",
+        "tests/integration/api/test_recovery_model.py::test_deployment_never_moves_money[0]",
+    ),
+    Protection(
+        "no step runs in a gap of the history",
+        "engine/durable/calls/step_call.py",
+        "yield from self._delays_for_gap()",
+        "pass",
+        "tests/integration/api/test_history_gaps.py::test_changed_code_freezes_before_it_runs_a_step",
+    ),
 )

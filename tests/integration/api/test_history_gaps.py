@@ -73,7 +73,7 @@ def checks_before_block():
         (reserves_and_charges, checks_before_block),
     ],
 )
-def test_changed_code_is_frozen_before_it_runs_a_step_and_a_rollback_finishes_the_job(old, new, monkeypatch):
+def test_changed_code_freezes_before_it_runs_a_step(old, new, monkeypatch):
     monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)
     handle = start(old)
     before = list(done)
