@@ -10,8 +10,8 @@ from uuid import UUID
 
 from django.db.models import Model
 
-from django_belay.contract.admission import Rate
 from django_belay.engine.durable.calls.step_call import StepDefinition
+from django_belay.engine.options import Quotas
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.parsing import suggest
@@ -42,29 +42,29 @@ def check_options(rate: object, key: RateKey, signature: Signature, *, where: st
         )
 
 
-def get_rate(step: StepDefinition, rates: Mapping[str, Rate]) -> Rate:
+def get_rate(step: StepDefinition, rates: Mapping[str, Quotas]) -> Quotas:
     """Return a step's entry in ``RATES``. Raise ``ConfigurationError`` if it is missing or does not match."""
     assert step.rate is not None
-    rate, subject = rates.get(step.rate), f"Step {step.name!r} has rate={step.rate!r}"
-    if rate is None:
+    quotas, subject = rates.get(step.rate), f"Step {step.name!r} has rate={step.rate!r}"
+    if quotas is None:
         match = suggest(step.rate, rates)
         hint = f"Did you mean {match!r}?" if match else 'Declare and name it there, as in {"crm": "10/s"}.'
         raise ConfigurationError(f'{subject}, which is not in BELAY["RATES"]. {hint}')
-    if rate.per_key and step.rate_key is None:
+    if quotas[0].per_key and step.rate_key is None:
         raise ConfigurationError(f"{subject}, which is per key. Set rate_key on the step.")
-    if not rate.per_key and step.rate_key is not None:
+    if not quotas[0].per_key and step.rate_key is not None:
         raise ConfigurationError(f'{subject}, which is not per key. Add "per_key": True, or remove rate_key.')
-    return rate
+    return quotas
 
 
 def get_limit(
-    step: StepDefinition, rates: Mapping[str, Rate], signature: Signature, arguments: Mapping[str, Any]
+    step: StepDefinition, rates: Mapping[str, Quotas], signature: Signature, arguments: Mapping[str, Any]
 ) -> StepLimit:
     """Return the limit that applies to a call."""
     assert step.rate is not None
-    rate = get_rate(step, rates)
-    key = _get_key(step, signature, arguments) if rate.per_key else ""
-    return StepLimit(name=step.rate, allowed=rate.allowed, period_s=rate.period_s, key_hash=hash_key(key))
+    quotas = get_rate(step, rates)
+    key = _get_key(step, signature, arguments) if quotas[0].per_key else ""
+    return StepLimit.from_rates(step.rate, quotas, hash_key(key))
 
 
 def _get_key(step: StepDefinition, signature: Signature, arguments: Mapping[str, Any]) -> str:

@@ -30,6 +30,8 @@ Backoff: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 CallNext: TypeAlias = Callable[["JobContext"], Any]
 Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 MetaSource: TypeAlias = Callable[[], Mapping[str, JSON]]
+#: The quotas of a limit in ``RATES``. There is at least one, and they agree on ``per_key``.
+Quotas: TypeAlias = tuple[Rate, ...]
 
 NOTIFY_MODES = ("auto", "always", "off")
 MAX_RATE_NAME = 100
@@ -96,19 +98,35 @@ def _read_step_defaults(root: Section, key: str, default: Mapping[str, Any]) -> 
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _read_rates(root: Section, key: str, default: Mapping[str, Rate]) -> dict[str, Rate]:
+def _read_rates(root: Section, key: str, default: Mapping[str, Quotas]) -> dict[str, Quotas]:
     """Return the rate limits of steps by name."""
     entries, rates = root.section(key), {}
     for name in entries.values:
         if isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_RATE_NAME:
-            rates[name] = _read_rate(entries, name)
+            rates[name] = _read_quotas(entries, name)
         else:
             entries.reject(name, "is not a valid name", f"Use 1 to {MAX_RATE_NAME} printable characters.")
     return rates
 
 
-def _read_rate(entries: Section, name: str) -> Rate:
-    value = entries.values[name]
+def _read_quotas(entries: Section, name: str) -> Quotas:
+    value, known_problems = entries.values[name], len(entries.problems)
+    if not isinstance(value, list | tuple):
+        return (_read_rate(entries, name, value),)
+    items = entries.subsection(name, {})
+    quotas = tuple(_read_rate(items, index, item) for index, item in enumerate(value))
+    if len(entries.problems) > known_problems:
+        return quotas
+    if not quotas:
+        entries.reject_value(name, value, 'List at least one quota, as in ["3/s", "60/h"].')
+    elif len({quota.period_s for quota in quotas}) < len(quotas):
+        entries.reject(name, "has two quotas with the same period", "Keep only the lower one.")
+    elif len({quota.per_key for quota in quotas}) > 1:
+        entries.reject(name, "is only partly per key", 'Set "per_key" on all of its quotas or on none.')
+    return quotas or (_INVALID_RATE,)
+
+
+def _read_rate(entries: Section, name: str | int, value: object) -> Rate:
     try:
         if not isinstance(value, str | Mapping):
             raise parsing.ParseError('Use a rate such as "10/s", or {"allowed": 10, "period": 1}.')
@@ -187,7 +205,7 @@ class BaseSettings:
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
     step_defaults: Mapping[str, Any] = setting({}, _read_step_defaults, key="STEP_DEFAULTS")
-    rates: Mapping[str, Rate] = setting({}, _read_rates, key="RATES")
+    rates: Mapping[str, Quotas] = setting({}, _read_rates, key="RATES")
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
     meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import difflib
 import json
+import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from decimal import Decimal
+from fractions import Fraction
 from functools import cache
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo, available_timezones
@@ -254,10 +256,23 @@ def is_rate(text: str) -> bool:
 
 
 def parse_rate(text: str) -> tuple[int, int]:
-    """Parse a rate such as ``100/m``, ``100 per 5 min`` or ``100/60``. Return its units and seconds."""
+    """Parse a rate such as ``100/m``, ``100 per 5 min`` or ``100/60``. Return its units and seconds.
+
+    A number below 1 means one unit in a longer period, which is rounded up to whole seconds.
+    """
     parts = _PER.split(text)
     if len(parts) != 2 or not all(map(clean, parts)):
         raise _invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
+    if "." in parts[0] and not _ONE_GROUP.fullmatch(clean(parts[0])):
+        number, period_s = Fraction(parse_number(parts[0])), parse_period(parts[1])
+        if 0 < number < 1:
+            return 1, math.ceil(period_s / number)
+        if number > 1 and number.denominator > 1:  # The exact rate allows a larger burst.
+            lower, exact = (
+                f"{int(number)}/{period_s}s",
+                f"{number.numerator}/{number.denominator * period_s}s",
+            )
+            raise _invalid(text, f"must have a whole number, or one below 1. Write {lower} or {exact}.")
     return parse_integer(parts[0], minimum=0), parse_period(parts[1])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -24,7 +25,7 @@ class RateUsage:
     """The state of one limit. Keys are stored only as hashes.
 
     Attributes:
-        used: The calls in the last period. For a limit per key, those of the busiest key.
+        used: For each quota, the calls in its last period. For a limit per key, those of the busiest key.
         waiting: The callers that are next in line. Jobs that are parked until a later turn are not included.
         booked_until: When the last of those turns ends.
         paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
@@ -32,34 +33,40 @@ class RateUsage:
     """
 
     name: str
-    rate: Rate
-    used: int
+    used: Mapping[Rate, int]
     waiting: int
     booked_until: datetime | None
     paused_keys: int
     paused_until: datetime | None
 
+    @property
+    def per_key(self) -> bool:
+        return any(rate.per_key for rate in self.used)
+
 
 def read_usage(now: datetime) -> list[RateUsage]:
     """Return the state of each limit, ordered by name."""
-    return [_read_limit(name, rate, now) for name, rate in sorted(conf.get().rates.items())]
+    return [_read_limit(name, rates, now) for name, rates in sorted(conf.get().rates.items())]
 
 
-def _read_limit(name: str, rate: Rate, now: datetime) -> RateUsage:
-    limit = StepLimit(name=name, allowed=rate.allowed, period_s=rate.period_s, key_hash="")
-    rows = RateWindow.objects.using(stored_jobs().db)
-    slice_prefix, current_slice = limit.get_slice(now)
-    slices = rows.filter(
+def _count_used(quota: StepLimit, now: datetime) -> int:
+    slice_prefix, current_slice = quota.get_slice(now)
+    slices = RateWindow.objects.using(stored_jobs().db).filter(
         bucket__startswith=slice_prefix, window_start__range=(to_ms(now) + 1, current_slice), count__gt=0
     )
     by_key = slices.values("bucket").annotate(units=Sum("count")).order_by("-units")
+    return by_key.values_list("units", flat=True).first() or 0
+
+
+def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
+    limit = StepLimit.from_rates(name, rates, "")
+    rows = RateWindow.objects.using(stored_jobs().db)
     tickets = rows.filter(bucket__startswith=limit.ticket_bucket).values_list("window_start", "count")
     pauses = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now))
     pause = pauses.aggregate(keys=Count("bucket", distinct=True), until=Max("window_start"))
     return RateUsage(
         name=name,
-        rate=rate,
-        used=by_key.values_list("units", flat=True).first() or 0,
+        used={rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates},
         waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets),
         booked_until=_read_last_booking(limit, now),
         paused_keys=pause["keys"],

@@ -2,7 +2,8 @@
 
 Each limit has four kinds of records, and a limit per key has them for each key:
 
-- *Slices* count the calls, as for a queue's strict limit. They alone keep the calls within the limit.
+- *Slices* count the calls, as for a queue's strict limit. They alone keep the calls within the limit. A limit
+  with several *quotas* has slices for each period, and a call is added to all of them or to none.
 - A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
 - A *ticket* gives a waiting caller its place. A call may start only if that leaves a unit for each earlier ticket.
   The ticket's number is its ``window_start``, and ``count`` is the number of seconds after which it expires.
@@ -17,22 +18,43 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import dataclass
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from django_belay.contract.admission import Rate
 from django_belay.records.reserved import PAUSE, TICKET
-from django_belay.records.slices import Slices, from_ms, get_margin, to_ms
+from django_belay.records.slices import ReadCounts, Slices, from_ms, get_margin, to_ms
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class StepLimit:
-    """An entry of ``RATES``, for one key. With an empty ``key_hash``, its names are the prefixes of all keys'."""
+    """An entry of ``RATES``, for one key. With an empty ``key_hash``, its names are the prefixes of all keys'.
+
+    Attributes:
+        others: The ``allowed`` and ``period_s`` of any further quotas. The limit's own are those of the slowest.
+    """
 
     name: str
     allowed: int
     period_s: int
     key_hash: str
+    others: tuple[tuple[int, int], ...] = ()
+
+    @classmethod
+    def from_rates(cls, name: str, rates: Sequence[Rate], key_hash: str) -> StepLimit:
+        slowest, *rest = sorted(rates, key=lambda rate: (rate.allowed / rate.period_s, rate.period_s))
+        others = tuple((rate.allowed, rate.period_s) for rate in rest)
+        return cls(
+            name=name, allowed=slowest.allowed, period_s=slowest.period_s, key_hash=key_hash, others=others
+        )
+
+    @property
+    def quotas(self) -> list[StepLimit]:
+        """A limit for each quota, starting with the slowest. They share their tickets and pauses."""
+        pairs = ((self.allowed, self.period_s), *self.others)
+        return [replace(self, allowed=allowed, period_s=period_s, others=()) for allowed, period_s in pairs]
 
     @property
     def identity(self) -> str:
@@ -62,17 +84,21 @@ class StepLimit:
     @property
     def max_start_delay(self) -> timedelta:
         """How long after taking a unit the step may start. The rest of the margin is left for its request."""
-        return get_margin(self.rate) / 2
+        return min(get_margin(quota.rate) for quota in self.quotas) / 2
 
     @property
     def cycle(self) -> timedelta:
         """The longest time for which a unit counts: the period, the width of a slice and the margins."""
-        return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) + self.max_start_delay
+        return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) * 1.5
 
     def get_slice(self, taken_at: datetime) -> tuple[str, int]:
-        """Return the ``bucket`` and ``window_start`` of the row that counts a unit."""
-        slices = Slices(self.rate, "", taken_at + self.max_start_delay)
+        """Return the ``bucket`` and ``window_start`` of the row that counts a unit of the slowest quota."""
+        slices = Slices(self.rate, "", taken_at + get_margin(self.rate) / 2)
         return slices.slice_prefix + self.key_hash, slices.slice
+
+    def list_slices(self, taken_at: datetime) -> list[tuple[str, int]]:
+        """Return the same for each quota."""
+        return [quota.get_slice(taken_at) for quota in self.quotas]
 
     def get_slice_range(self, now: datetime) -> tuple[int, int]:
         return Slices(self.rate, "", now).slice_range
@@ -92,6 +118,11 @@ class Refusal:
     ahead: int
     paused_until: int
 
+    def count_room(self, limit: StepLimit) -> int:
+        """Return how many calls could start now, after one for each earlier ticket."""
+        free = limit.allowed - sum(count for _, count in self.slices) - self.ahead
+        return 0 if self.paused_until else max(free, 0)
+
     def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
         """Return when the limit will have room for ``units`` calls, after one for each earlier ticket."""
         cycles, position = divmod(self.ahead + units - 1, limit.allowed)
@@ -103,6 +134,43 @@ class Refusal:
             free += count
             free_at = expires_at
         return max(now, from_ms(max(free_at, self.paused_until))) + cycles * limit.cycle
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class JointRefusal(Refusal):
+    """The state of a limit with several quotas. ``parts`` has that of each, in the order of ``limit.quotas``."""
+
+    parts: Sequence[Refusal]
+
+    def count_room(self, limit: StepLimit) -> int:
+        return min(part.count_room(quota) for part, quota in zip(self.parts, limit.quotas, strict=True))
+
+    def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
+        return max(
+            part.find_room(quota, units, now) for part, quota in zip(self.parts, limit.quotas, strict=True)
+        )
+
+
+def join_refusals(parts: Sequence[Refusal]) -> Refusal | None:
+    """Return the state of a limit, given that of each quota, or ``None`` if none is given."""
+    if len(parts) <= 1:
+        return parts[0] if parts else None
+    return JointRefusal(
+        slices=parts[0].slices, ahead=parts[0].ahead, paused_until=parts[0].paused_until, parts=parts
+    )
+
+
+def read_refusal(limit: StepLimit, read: ReadCounts, ticket: int, now: datetime) -> Refusal:
+    """Return the state that the holder of a ticket finds, whether or not there is room."""
+    now_ms, parts = to_ms(now), []
+    tickets = read(limit.ticket_bucket, 0, ticket - 1)
+    ahead = sum(get_ticket_expiry_ms(*earlier) > now_ms for earlier in tickets.items())
+    paused_until = max(read(limit.pause_bucket, now_ms + 1, sys.maxsize), default=0)
+    for quota in limit.quotas:
+        counts = read(quota.get_slice(now)[0], *quota.get_slice_range(now))
+        slices = sorted((expires_at, count) for expires_at, count in counts.items() if count > 0)
+        parts.append(Refusal(slices=slices, ahead=ahead, paused_until=paused_until))
+    return join_refusals(parts) or parts[0]
 
 
 def make_ticket(job_id: int, now: datetime) -> int:

@@ -44,3 +44,18 @@ def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
         _, shop = json.loads(command("belay_stats", "--format=json"))["rates"]
     assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 3, 1)
     assert shop["paused_until"] < shop["booked_until"]
+
+
+def test_each_quota_is_shown(viewer, belay_clock):
+    limit = StepLimit(name="crm", allowed=60, period_s=3600, key_hash="a" * 32, others=((3, 1),))
+    for _ in range(2):
+        belay_clock.advance(timedelta(seconds=5))
+        assert storage().take_step_unit(limit, 1, lifetime_s=0, now=belay_clock.now()) is None
+    wait_for_index(5)
+    with override_belay(RATES={"crm": ["3/s", "60/h"]}):
+        assert "crm 1 of 3 per 1 s 2 of 60 per 3,600 s" in page_text(viewer.get(OVERVIEW))
+        rates = json.loads(command("belay_stats", "--format=json"))["rates"]
+    assert [(rate["name"], rate["used"], rate["allowed"]) for rate in rates] == [
+        ("crm", 1, 3),
+        ("crm", 2, 60),
+    ]

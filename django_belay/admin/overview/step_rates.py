@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 
 from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import time_tag, tone_badge
 from django_belay.admin.payload import sanitize
+from django_belay.contract.admission import Rate
 from django_belay.explanation.times import format_relative
 from django_belay.problems.step_rates import RateUsage, read_usage
 
@@ -19,7 +20,9 @@ def get_rate_rows(now: datetime) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a row of ``table.html`` for each limit in ``RATES``."""
     for usage in read_usage(now):
         cells = {
-            _("Calls"): _render_calls(usage),
+            _("Calls"): format_html_join(
+                "", "<div>{}</div> ", ([_render_calls(*one)] for one in usage.used.items())
+            ),
             _("Waiting callers"): format_number(usage.waiting),
             _("Last booked turn ends"): _render_time(usage.booked_until, now),
             _("Pause ends"): _render_time(usage.paused_until, now),
@@ -27,15 +30,14 @@ def get_rate_rows(now: datetime) -> Iterator[tuple[str, dict[str, str]]]:
         yield format_html("{} {}", sanitize(usage.name), _render_badge(usage)), cells
 
 
-def _render_calls(usage: RateUsage) -> str:
-    rate = usage.rate
+def _render_calls(rate: Rate, used: int) -> str:
     text = _("%(used)s of %(max)s per %(period)s s")
     if rate.per_key:
         text = _("Busiest key: %(used)s of %(max)s per %(period)s s")
-    numbers = {"used": usage.used, "max": rate.allowed, "period": rate.period_s}
+    numbers = {"used": used, "max": rate.allowed, "period": rate.period_s}
     return format_html(
         '<span class="belay-use"><meter value="{}" max="{}" aria-hidden="true"></meter> {}</span>',
-        usage.used,
+        used,
         rate.allowed,
         text % {name: format_number(number) for name, number in numbers.items()},
     )
@@ -49,4 +51,4 @@ def _render_badge(usage: RateUsage) -> str:
     if not usage.paused_keys:
         return ""
     keys = _("paused keys: %(number)s") % {"number": format_number(usage.paused_keys)}
-    return tone_badge("wait", keys if usage.rate.per_key else _("paused"))
+    return tone_badge("wait", keys if usage.per_key else _("paused"))

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
+from django_belay.contract.admission import Rate
 from django_belay.failures import stats_with_retrying, stored_jobs
 from django_belay.inspection.keys import COUNTS, BusiestKeys, find_busiest_keys
 from django_belay.inspection.waiting import wait_for_index
@@ -53,7 +54,7 @@ class Command(output.PrintingCommand):
         for queue in queues:
             if queue["queue"] in busiest:
                 queue["busiest"] = dataclasses.asdict(busiest[queue["queue"]])
-        rates = [_describe_rate(usage) for usage in read_usage(metrics.now)]
+        rates = [_describe_quota(usage, rate) for usage in read_usage(metrics.now) for rate in usage.used]
         nodes, stats = [(worker.node, worker.status) for worker in metrics.workers], dict(metrics.storage)
         is_journal = conf.get().journal is not None
         if self.format == "json":
@@ -135,13 +136,13 @@ class Command(output.PrintingCommand):
         )
 
 
-def _describe_rate(usage: RateUsage) -> dict[str, Any]:
+def _describe_quota(usage: RateUsage, rate: Rate) -> dict[str, Any]:
     return {
         "name": usage.name,
-        "used": usage.used,
-        "allowed": usage.rate.allowed,
-        "period": usage.rate.period_s,
-        "per_key": usage.rate.per_key,
+        "used": usage.used[rate],
+        "allowed": rate.allowed,
+        "period": rate.period_s,
+        "per_key": rate.per_key,
         "waiting": usage.waiting,
         "booked_until": usage.booked_until,
         "paused_keys": usage.paused_keys,

@@ -21,7 +21,7 @@ class RateStorage(Protocol):
     def take_step_unit(
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
     ) -> Refusal | None:
-        """Debit a unit and delete the ticket. If there is no room, store the ticket and return the reason."""
+        """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason."""
 
     @write(repeatable=True)
     def book_turn(

@@ -8,7 +8,7 @@ from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.names import resource_lock
 from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import from_ms, to_ms
-from django_belay.records.step_limits import Refusal, StepLimit
+from django_belay.records.step_limits import Refusal, StepLimit, join_refusals
 from django_belay.storage.postgres.claims import MAX_WAIT_MS, lock_queue, rate_params
 from django_belay.storage.postgres.session import Reply, StoreMixin, Transaction, atomically
 
@@ -28,28 +28,26 @@ class RateMixin(StoreMixin):
     def take_step_unit(
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
     ) -> Refusal | None:
-        bucket, current_slice = limit.get_slice(now)
-        first_slice, last_slice = limit.get_slice_range(now)
+        slices, ranges = limit.list_slices(now), [quota.get_slice_range(now) for quota in limit.quotas]
         params = {
-            "resource_lock": resource_lock(bucket),
-            "allowed": limit.allowed,
-            "bucket": bucket,
-            "slice": current_slice,
-            "first_slice": first_slice,
-            "last_slice": last_slice,
+            "resource_locks": sorted(resource_lock(bucket) for bucket, _ in slices),
+            "allowances": [quota.allowed for quota in limit.quotas],
+            "buckets": [bucket for bucket, _ in slices],
+            "slices": [current for _, current in slices],
+            "first_slices": [first for first, _ in ranges],
+            "last_slices": [last for _, last in ranges],
             "pause_bucket": limit.pause_bucket,
             "ticket_bucket": limit.ticket_bucket,
             "ticket": ticket,
             "lifetime_s": lifetime_s,
             "now_ms": to_ms(now),
         }
-        _, rows = self.session.run_together(["lock_resource", "take_step_unit"], params)
-        if not rows:
-            return None
-        [(expiries, counts, ahead, paused_until)] = rows
-        return Refusal(
-            slices=list(zip(expiries, counts, strict=True)), ahead=ahead, paused_until=paused_until
-        )
+        _, rows = self.session.run_together(["lock_quotas", "take_step_unit"], params)
+        parts = [
+            Refusal(slices=list(zip(expiries, counts, strict=True)), ahead=ahead, paused_until=paused_until)
+            for expiries, counts, ahead, paused_until in rows
+        ]
+        return join_refusals(parts)
 
     def book_turn(
         self,

@@ -19,7 +19,10 @@ from django_belay.records.step_limits import StepLimit, make_ticket
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
-RATES = {"crm": Rate(allowed=1, period_s=100, strict=True), "fast": Rate(allowed=4, period_s=1, strict=True)}
+RATES = {
+    "crm": (Rate(allowed=1, period_s=100, strict=True),),
+    "fast": (Rate(allowed=4, period_s=1, strict=True),),
+}
 LONG = {"max_attempts": 2, "backoff": [600], "wait_in_place": 6000}
 
 
@@ -115,7 +118,7 @@ def test_draining_process_leaves_held_slots_to_its_replacement(make_child):
 def test_job_that_parks_twice_leaves_no_unit_idle_and_keeps_its_place(driver):
     store, clock = driver.store, driver.clock
     limit = StepLimit(name="crm", allowed=1, period_s=1, key_hash=hash_key(""))
-    driver.deploy(lambda: step(name="fetch", rate="crm")(lambda: "done")(), rates={"crm": limit.rate})
+    driver.deploy(lambda: step(name="fetch", rate="crm")(lambda: "done")(), rates={"crm": (limit.rate,)})
     for seconds in (60, 120):
         store.debit_counters([(limit.pause_bucket, to_ms(clock.now()) + seconds * 1000, 1)], now=clock.now())
         due = driver.run().ready_at

@@ -16,6 +16,7 @@ from django_belay.records.step_limits import StepLimit, make_ticket
 from tests.behaviour.workbench import Workbench
 
 LIMIT = StepLimit(name="crm", allowed=2, period_s=10, key_hash=hash_key(""))
+BOTH = StepLimit.from_rates("crm", [LIMIT.rate, Rate(allowed=5, period_s=3600)], LIMIT.key_hash)
 SECOND = timedelta(seconds=1)
 
 
@@ -40,6 +41,25 @@ def test_no_period_exceeds_the_limit_and_a_refusal_says_when_there_is_room(store
         < min(late - early for early, late in zip(starts, starts[2:], strict=False))
         <= LIMIT.cycle
     )
+
+
+def test_call_takes_a_unit_of_all_quotas_or_of_none(store, clock):
+    began, starts = clock.now(), []
+    for _ in range(7):
+        if refusal := take(store, clock, limit=BOTH):
+            assert all(take(store, clock, limit=BOTH) for _ in range(5))
+            clock.set(refusal.find_room(BOTH, 1, clock.now()))
+            assert take(store, clock, limit=BOTH) is None
+        starts.append((clock.now() - began) // SECOND)
+    assert [second // 10 for second in starts[:5]] == [0, 0, 1, 1, 2]
+    assert all(3600 < second < 3650 for second in starts[5:])
+
+
+def test_quota_of_a_list_shares_its_units_with_the_same_quota_alone(store, one_owner, clock):
+    with ThreadPoolExecutor(8) as pool:
+        assert (
+            list(pool.map(lambda limit: take(store, clock, limit=limit), [LIMIT, BOTH] * 8)).count(None) == 2
+        )
 
 
 def test_concurrent_callers_share_the_limit(store, one_owner, clock):
@@ -94,11 +114,12 @@ def test_ticket_is_pruned_only_after_it_has_expired(store, clock):
     assert pruned == [1, 0, 1]
 
 
-def test_taking_a_unit_is_one_round_trip(postgres_store, clock):
+@pytest.mark.parametrize("limit", [LIMIT, BOTH], ids=["one quota", "two quotas"])
+def test_taking_a_unit_is_one_round_trip(postgres_store, clock, limit):
     take(postgres_store, clock)
     run_commands = BoundedConnection.run_commands
     with mock.patch.object(BoundedConnection, "run_commands", autospec=True, side_effect=run_commands) as spy:
-        assert take(postgres_store, clock) is None
+        assert take(postgres_store, clock, limit=limit) is None
     assert spy.call_count == 1
 
 

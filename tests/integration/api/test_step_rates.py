@@ -164,6 +164,37 @@ def test_late_start_is_counted_when_it_happens(clock, monkeypatch, delay_s):
     assert starts[1] - starts[0] > MINUTE
 
 
+@pytest.mark.parametrize("delay_s", [0, 30, 90])
+def test_each_quota_of_a_list_holds(clock, monkeypatch, delay_s):
+    take_unit, delays = Throttle._take_unit, [delay_s]
+
+    def take_slowly(self, *, now):
+        clock.advance(delays.pop() if delays else 0)
+        return take_unit(self, now=now)
+
+    monkeypatch.setattr(Throttle, "_take_unit", take_slowly)
+    with override_belay(RATES={"crm": ["2/m", "5/h"]}):
+        deploy(lambda: [limited()(page) for page in range(7)]).enqueue()
+        assert drain(with_scheduled=True).counts["succeeded"] == 1
+    assert min(late - early for early, late in zip(starts, starts[2:], strict=False)) > MINUTE
+    assert starts[5] - starts[0] > 60 * MINUTE
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ([], "at least one quota"),
+        (["3/s", "often"], '["crm"][1]'),
+        (["3/s", ["60/h"]], '["crm"][1]'),
+        (["3/m", "5/60s"], "same period"),
+        (["3/s", {"allowed": 60, "period": "1h", "per_key": True}], "all of its quotas or on none"),
+    ],
+)
+def test_invalid_list_is_reported(value, message):
+    [problem] = conf.read({"RATES": {"crm": value}})[1]
+    assert message in f"{problem.path} {problem.message} {problem.hint}"
+
+
 def in_a_transaction():
     with transaction.atomic():
         for name in "abc":

@@ -22,6 +22,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, NoReturn
 
 from django_belay.contract.admission import MAX_COUNT
@@ -162,7 +163,9 @@ class Throttle:
 
     def pause(self, delay: timedelta) -> None:
         """Hold back all callers of the limit. This blocks."""
-        until = self._services.clock.now() + min(delay, max(MAX_PAUSE, self._limit.cycle))
+        until = self._services.clock.now() + min(
+            delay, max(MAX_PAUSE, *(quota.cycle for quota in self._limit.quotas))
+        )
         with self._attempt.run.engine():
             self._add(self._limit.pause_bucket, to_ms(until), 1)
 
@@ -212,10 +215,16 @@ class Throttle:
         now = self._services.clock.now()
         # If a move has made the step late again, allow for the time that this one takes.
         lead = 2 * (now - self._moved_at) if self._moved_at else timedelta(0)
-        old, new = self._limit.get_slice(counted_at), self._limit.get_slice(now + lead)
-        if new != old:
-            self._attempt.write(self._services.storage.debit_counters, [(*old, -1), (*new, 1)])
-        may_be_reused = self._services.clock.now() - counted_at >= timedelta(seconds=self._limit.period_s)
+        old, new = self._limit.list_slices(counted_at), self._limit.list_slices(now + lead)
+        moves = [
+            ((*source, -1), (*target, 1)) for source, target in zip(old, new, strict=True) if source != target
+        ]
+        if moves:
+            self._attempt.write(self._services.storage.debit_counters, list(chain(*moves)))
+        shortest = timedelta(seconds=min(quota.period_s for quota in self._limit.quotas))
+        may_be_reused = self._services.clock.now() - counted_at >= shortest
+        if may_be_reused:  # The call must ask again, and would otherwise use two units of each quota.
+            self._attempt.write(self._services.storage.debit_counters, [(*row, -1) for row in new])
         self._counted_at = None if may_be_reused else now + lead
         self._moved_at = now
 

@@ -16,7 +16,7 @@ from django_belay.exceptions import Contended
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import Refusal, StepLimit
+from django_belay.records.step_limits import Refusal, StepLimit, join_refusals
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -91,9 +91,11 @@ class OlderOwnerFallbacks(JournalOperations):
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
     ) -> Refusal | None:
         try:
+            if limit.others:
+                return join_refusals(self.take_step_units(limit, ticket, lifetime_s=lifetime_s, now=now))
             return super().take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
         except UnknownOperation:
-            _warn_of_older_owner("steps with a rate limit")
+            _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
             return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
 
     def book_turn(

@@ -91,7 +91,7 @@ ENCODED_FIELDS: Final = {
     "Signal": "scope name payload inserted_at",
     "Snoozed": "until",
     "Step": "job_id seq name value usd_micros tokens inserted_at",
-    "StepLimit": "name allowed period_s key_hash",
+    "StepLimit": "name allowed period_s key_hash + others",
     "Succeeded": "result",
     "Success": "job_id attempt leased_by result",
 }

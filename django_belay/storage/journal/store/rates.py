@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 from datetime import datetime, timedelta
 
 from django_belay.contract.admission import Rate
 from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import Slices
-from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_expiry_ms
+from django_belay.records.step_limits import JointRefusal, Refusal, StepLimit, read_refusal
 from django_belay.storage.base import Demand
 from django_belay.storage.base.marks import write
 
@@ -51,20 +50,23 @@ class RateOperations(Operations):
     def take_step_unit(
         self, txn: Transaction, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
     ) -> Refusal | None:
-        read = txn.memory.read_counts
-        bucket, current_slice = limit.get_slice(now)
-        counts = read(bucket, *limit.get_slice_range(now))
-        slices = [(expires_at, count) for expires_at, count in counts.items() if count > 0]
-        tickets = read(limit.ticket_bucket, 0, ticket - 1)
-        ahead = sum(get_ticket_expiry_ms(*earlier) > txn.now_ms for earlier in tickets.items())
-        paused_until = max(read(limit.pause_bucket, txn.now_ms + 1, sys.maxsize), default=0)
-        if paused_until or sum(count for _, count in slices) + ahead >= limit.allowed:
+        refusal = read_refusal(limit, txn.memory.read_counts, ticket, now)
+        if not refusal.count_room(limit):
             row = {"bucket": limit.ticket_bucket, "window_start": ticket, "count": lifetime_s}
             txn.put("rate", rate_key(limit.ticket_bucket, ticket), row)
-            return Refusal(slices=slices, ahead=ahead, paused_until=paused_until)
-        add_to_counter(txn, bucket, current_slice, 1)
+            return refusal
+        for bucket, current_slice in limit.list_slices(now):
+            add_to_counter(txn, bucket, current_slice, 1)
         _delete_ticket(txn, limit, ticket)
         return None
+
+    @write(repeatable=True)
+    def take_step_units(
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+    ) -> list[Refusal]:
+        """The RPC form of :meth:`take_step_unit` for several quotas. An encoded ``Refusal`` describes only one."""
+        refusal = self.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
+        return list(refusal.parts) if isinstance(refusal, JointRefusal) else [refusal] if refusal else []
 
     @atomic("debit_rate")
     def book_turn(
