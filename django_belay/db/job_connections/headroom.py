@@ -32,7 +32,8 @@ from django_belay.storage.postgres.pooler import is_pooled
 WAITING_INTERVAL_S, BUSY_INTERVAL_S, QUIET_INTERVAL_S = 1.0, 3.0, 30.0
 #: If the last count is older than this, a job waits for a new one, but for at most ``COUNT_WAIT_S``.
 MAX_AGE_S = 6.0
-COUNT_WAIT_S = 2.0
+#: This is less than the executor's ``ROOM_S``, or a slow count would release jobs on a server that has room.
+COUNT_WAIT_S = 0.8
 #: The connections that stay free if two workers count at the same time, and then both start jobs.
 SPARE = 4
 #: At the first count after a pause, other processes that start at the same time have yet to connect.

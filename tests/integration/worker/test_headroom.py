@@ -16,7 +16,9 @@ from django.db import connections
 
 from django_belay.db import job_connections, postgres
 from django_belay.db.job_connections import JobConnections, headroom
+from django_belay.db.job_connections.headroom import COUNT_WAIT_S
 from django_belay.db.job_connections.reports import Reporter
+from django_belay.engine.worker.isolated_executor import ROOM_S
 from django_belay.exceptions import Shutdown
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from tests.integration.workers import eventually
@@ -212,3 +214,12 @@ def test_second_job_waits_for_the_count_but_not_for_long(plan, monkeypatch):
         with worker.reserve() as third:
             finish.set()
     assert (first, second, third) == (True, False, True)
+
+
+def test_slow_count_does_not_release_a_job(plan, monkeypatch):
+    monkeypatch.setattr(headroom, "COUNT_WAIT_S", COUNT_WAIT_S)  # The fixture has replaced it.
+    worker, finish = plan.worker(), threading.Event()
+    plan.counter.side_effect = lambda *_: finish.wait(60)
+    with worker.reserve(ROOM_S) as first, worker.reserve(ROOM_S) as second:
+        finish.set()
+    assert (first, second) == (True, True)
