@@ -64,12 +64,13 @@ class Frozen:
 
     @property
     def scope(self) -> str:
-        """The ``await_scope`` that tells the job from those that an operator froze, and groups it by difference.
+        """The ``await_scope`` that tells the job from those that an operator froze, and groups it by difference."""
+        return MISMATCH_SCOPE + hash_difference(str(self.error.get(DIFFERENCE)))
 
-        The numbers of calls are left out, because they depend on how long each job's loops were.
-        """
-        difference = re.sub("#[0-9]+", "", str(self.error.get(DIFFERENCE))).encode(errors="replace")
-        return MISMATCH_SCOPE + hashlib.sha256(difference).hexdigest()[:16]
+
+def hash_difference(difference: str) -> str:
+    """Return what groups a difference. It omits the numbers of calls, which depend on the lengths of loops."""
+    return hashlib.sha256(re.sub("#[0-9]+", "", difference).encode(errors="replace")).hexdigest()[:16]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -9,6 +9,7 @@ from typing import Final
 
 from django_belay._api.replay import build_services, replay_records
 from django_belay.contract.job import Job
+from django_belay.contract.outcome import hash_difference
 from django_belay.contract.state import INCOMPLETE
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.replay import Replay, display_text
@@ -20,7 +21,6 @@ from django_belay.exceptions import (
     PayloadErased,
     UnknownKind,
 )
-from django_belay.explanation.errors import MISMATCHES
 from django_belay.storage.base import JobFilter
 
 PAGE_SIZE: Final = 200
@@ -124,7 +124,7 @@ class ReleaseCheck:
         self.replayed += 1
         if difference is not None:
             group = self._groups.setdefault(
-                (job.kind, difference), Group(kind=job.kind, difference=difference)
+                (job.kind, hash_difference(difference)), Group(kind=job.kind, difference=difference)
             )
             group.count += 1
             if len(group.examples) < MAX_EXAMPLES:
@@ -136,12 +136,9 @@ class _Skipped(Exception):
 
 
 def describe_difference(replay: Replay) -> str | None:
-    """Describe a replay's first difference in words that are the same for every job that has it."""
-    if replay.agrees:
-        return None
-    error_type, _, message = (replay.error or "").partition(": ")
-    if replay.ending == "raised" and error_type in MISMATCHES:
-        return message.replace(f"Job {replay.job_id} ", "It ")
+    """Describe a replay's first difference without the job's ID or data."""
+    if replay.difference or replay.agrees:
+        return replay.difference
     if replay.divergences:
         return replay.divergences[0]
     if replay.out_of_order and replay.is_ordered and not replay.unread:
@@ -149,16 +146,17 @@ def describe_difference(replay: Replay) -> str | None:
         return f"It reached {read!r} where an earlier run reached {recorded!r}."
     if replay.repeated:
         return f"It called {replay.repeated[0]!r} more than once."
-    ending = _describe_ending(replay, error_type)
+    ending = _describe_ending(replay)
     if replay.unread:
         return f"It {ending} without reaching {replay.unread[0]!r}, which an earlier run reached."
     return f"It {ending}, but {display_text(replay.misfit or '')}."
 
 
-def _describe_ending(replay: Replay, error_type: str) -> str:
+def _describe_ending(replay: Replay) -> str:
     """Omit values and messages, which differ between jobs."""
     if replay.blocked is not None:
         name = "" if replay.blocked.on == "children" else f" {replay.blocked.name!r}"
         return f"stopped at {replay.blocked.on}{name}"
+    error_type = (replay.error or "").partition(":")[0]
     endings = {"raised": f"raised {error_type}", "done": "returned", "cancelled": "cancelled itself"}
     return endings.get(replay.ending, replay.ending)

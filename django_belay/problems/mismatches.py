@@ -65,7 +65,8 @@ def describe_group(group: MismatchGroup) -> Problem:
         summary % {"count": format_number(group.count), "kind": kind},
         printable(group.difference),
         describe_held_up(group.held_up),
-        _("Roll back or fix the code, and then run: %(command)s") % {"command": format_command(kind)},
+        _("Roll back or fix the code, and then run: %(command)s")
+        % {"command": printable(format_command(group.kind))},
     )
     query = {"state": "mismatched", "kind": group.kind, "await_scope": group.scope}
     key = f"mismatch:{group.kind}:{group.scope.removeprefix(MISMATCH_SCOPE)}"

@@ -21,6 +21,7 @@ from django_belay.engine.durable.history.divergences import list_stored_divergen
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps
 from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.mismatches import find_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import (
@@ -102,6 +103,7 @@ class Replay:
         repeated: The step names that the code used more than once.
         misfit: A description of the job's stored state, if ``ending`` contradicts that state.
         divergences: How this replay, or an earlier run of the job, left the step history.
+        difference: The first mismatch or divergence, as it would be reported for a frozen job.
         is_ordered: Whether the order of steps must match. False for async jobs, whose steps can overlap.
     """
 
@@ -121,6 +123,7 @@ class Replay:
     misfit: str | None = None
     is_ordered: bool = True
     divergences: list[str] = field(default_factory=list)
+    difference: str | None = None
 
     @property
     def agrees(self) -> bool:
@@ -201,6 +204,7 @@ def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage:
         raise
     except BaseException as error:
         result.ending, result.error = "raised", f"{type(error).__name__}: {error}"
+        result.difference = find_difference(error)
         result.trace = format_traceback(error, max_bytes=TRACEBACK_BYTES)
 
 
@@ -225,6 +229,7 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = list(steps.history.unused())
     result.divergences = list(steps.divergences.found)
+    result.difference = steps.divergences.difference or result.difference
     # @step calls check their own order, and can overlap even in a synchronous job.
     named = dict.fromkeys(name for name in steps.read if read_header(steps.history.steps[name]) is None)
     expected = [name for name in steps.recorded if name in named]

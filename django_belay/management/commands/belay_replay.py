@@ -11,6 +11,7 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import client, parsing
 from django_belay._api import discovery
 from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
+from django_belay.engine.telemetry import format_count
 from django_belay.management import arguments, output
 from django_belay.management.release_check import ReleaseCheck
 from django_belay.registry import registry
@@ -104,20 +105,16 @@ def _format_check(check: ReleaseCheck) -> list[str]:
     lines = []
     for group in check.groups:
         ids = ", ".join(map(str, group.examples)) + (", ..." if group.count > len(group.examples) else "")
-        lines.append(f"{output.printable(group.kind)}: {_count_jobs(group.count)} ({ids})")
+        lines.append(f"{output.printable(group.kind)}: {format_count(group.count, 'job')} ({ids})")
         lines.append(f"  {output.printable(group.difference)}")
-    lines += [f"Skipped {_count_jobs(count)}: {reason}." for reason, count in check.skipped.items()]
+    lines += [f"Skipped {format_count(count, 'job')}: {reason}." for reason, count in check.skipped.items()]
     if check.mismatched:
-        lines.append(f"The code does not match {check.mismatched:,} of {_count_jobs(check.replayed)}.")
+        lines.append(f"The code does not match {check.mismatched} of {format_count(check.replayed, 'job')}.")
     elif check.replayed:
-        lines.append(f"The code matches {_count_jobs(check.replayed)}.")
+        lines.append(f"The code matches {format_count(check.replayed, 'job')}.")
     else:
         lines.append("There are no jobs to replay.")
     return lines
-
-
-def _count_jobs(count: int) -> str:
-    return f"{count:,} job{'' if count == 1 else 's'}"
 
 
 def _format_report(replay: Replay) -> list[str]:

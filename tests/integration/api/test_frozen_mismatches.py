@@ -353,6 +353,24 @@ def test_recorded_value_that_no_longer_decodes():
     assert roll_back(handle, define(str)) == "succeeded"
 
 
+@job(kind="frozen.untyped")
+def returns_nothing() -> int:
+    return None
+
+
+@pytest.mark.parametrize(("handled", "state"), [(InvalidInput, "succeeded"), ((), "paused")])
+def test_invalid_result_of_a_call_freezes_only_a_job_that_does_not_handle_it(handled, state):
+    def parent(ctx):
+        try:
+            ctx.call(returns_nothing)
+        except handled:
+            do("fallback")
+
+    handle = deploy(parent).enqueue()
+    run_all()
+    assert handle.refresh().state == state
+
+
 def test_arguments_that_no_longer_decode_freeze_only_a_job_that_has_started():
     started = start(buy)
     new = deploy(buy).enqueue()

@@ -82,7 +82,7 @@ def needs_argument(ctx, order): ...
         (other_argument, "an earlier run passed a different value for 'what'"),
         (renamed, "It stopped at step 'wrap' without reaching 'pack'"),
         (crashes, "It raised KeyError without reaching 'do#1'"),
-        (needs_argument, "It raised InvalidInput without reaching 'do#1'"),
+        (needs_argument, "It no longer accepts the arguments that an earlier run accepted."),
         (lambda ctx: None, "It returned without reaching 'do#1'"),
     ],
 )
@@ -94,6 +94,23 @@ def test_jobs_with_the_same_difference_are_one_group(function, difference):
     assert (group["kind"], group["count"], group["examples"]) == ("programs.main", 2, ids[::-1])
     assert difference in group["difference"]
     assert done == []
+
+
+def test_lengths_of_loops_do_not_split_a_group():
+    def release(is_screened):
+        def function(ctx, items: int):
+            for item in range(items):
+                do(item)
+            if is_screened:
+                screen()
+            released(ctx)
+
+        return deploy(function)
+
+    release(False).enqueue_many([{"items": items} for items in range(3)])
+    drain()
+    release(True)
+    assert [group["count"] for group in check()["groups"]] == [3]
 
 
 def test_other_argument_of_the_only_step_of_a_retrying_job():

@@ -299,7 +299,7 @@ def test_changing_code(guide):
     project.write("shop/jobs.py", guarded.replace('patched("fraud-check")', "True"))
     checked = project.manage("belay_replay", "--unfinished", check=False)
     assert checked.returncode == 3
-    assert checked.stdout.startswith(difference.strip().replace(PLACEHOLDER, str(guide("handle.id"))))
+    assert checked.stdout.startswith(difference.replace(PLACEHOLDER, str(guide("handle.id"))).strip() + "\n")
     project.write("shop/jobs.py", guarded)
     assert guide.run_next() == "The code matches 1 job.\n"
 

@@ -116,9 +116,9 @@ class ChildCall:
         try:
             return self._codec.decode(results[0])
         except JsonError as error:
-            difference = (
-                f"The result of its call of {self._job.definition.kind} does not match the return annotation."
+            invalid, kind = error.as_invalid_input("result"), self._job.definition.kind
+            # Unchanged code can get this error and handle it, so it freezes the job only if it escapes.
+            self._attempt.steps.divergences.mark(
+                invalid, f"The result of its call of {kind} does not match the return annotation."
             )
-            raise self._attempt.calls.mismatch(
-                error.as_invalid_input("result"), difference
-            ) from error.__cause__
+            raise invalid from error.__cause__

@@ -42,7 +42,7 @@ from django_belay.engine.durable.history.steps import RecordedValue, Steps, chec
 from django_belay.engine.durable.history.streams import SkippedStreams
 from django_belay.engine.durable.waits.base import BranchBlocked, Wait
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
-from django_belay.engine.mismatches import find_difference, note_difference
+from django_belay.engine.mismatches import find_difference
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -280,8 +280,8 @@ class Calls:
 
     def mismatch(self, error: Exception, difference: str) -> Exception:
         """Return an error that shows that the code doesn't match the history. If that freezes jobs, stop the run."""
+        self.steps.divergences.mark(error, difference)
         if self.steps.divergences.freezes:
-            note_difference(error, difference)
             self.request_stop(error)
         return error
 

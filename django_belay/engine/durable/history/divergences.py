@@ -24,13 +24,14 @@ class Divergences:
     Attributes:
         is_strict: Whether a divergence fails the job. A read-only replay only collects them.
         freezes: Whether a mismatch freezes the job instead of failing it.
+        difference: The first divergence that other code could avoid, without its cure.
     """
 
     def __init__(self, run: Run, services: Services, *, is_read_only: bool) -> None:
         self._run, self._services, self._is_read_only = run, services, is_read_only
         self.is_strict = bool(services.options.strict_replay) and not is_read_only
         self.freezes = self.is_strict and services.options.strict_replay == "freeze"
-        self._difference: str | None = None
+        self.difference: str | None = None
         self.found: list[str] = []
         self._reports: list[str] = []
         self._saved = 0
@@ -39,13 +40,18 @@ class Divergences:
     def add(self, problem: str, cure: str, *, is_fixable: bool = True) -> None:
         """Report a divergence. If other code would diverge too, it is not fixable and never freezes the job."""
         text = f"{problem} {cure}"
-        if is_fixable and self._difference is None:
-            self._difference = problem
+        if is_fixable and self.difference is None:
+            self.difference = problem
         if text not in self.found and len(self.found) < MAX_DIVERGENCES:
             self.found.append(text)
             if not self.is_strict:
                 self._reports.append(text)
         self.check()
+
+    def mark(self, error: BaseException, difference: str) -> None:
+        """Attach a difference to an exception, so that it freezes the job or a read-only replay can report it."""
+        if self.freezes or self._is_read_only:
+            note_difference(error, difference)
 
     def warn(self, problem: str, cure: str) -> None:
         """Report lost work on the job. Unlike a divergence, this never fails it."""
@@ -59,8 +65,8 @@ class Divergences:
         """Raise ``ReplayDiverged`` if the run must fail, even if the job's code has caught that before."""
         if self.is_strict and self.found:
             error = ReplayDiverged(f"Job {self._run.job.id} diverged from its step history. {self.found[0]}")
-            if self.freezes and self._difference:
-                note_difference(error, self._difference)
+            if self.difference:
+                self.mark(error, self.difference)
             raise error
 
     @property
