@@ -225,8 +225,9 @@ class RetryAfter(BelayError):
     """Raise this in a job or step to fail the attempt and retry after ``delay`` instead of the backoff.
 
     Attributes:
-        delay: A duration, a ``datetime`` or the text of a ``Retry-After`` header. If it is
-            ``None`` or cannot be read, the backoff applies.
+        delay: A duration, a ``datetime`` or the text of a ``Retry-After`` header. A number above 10**9 is a
+            Unix time. Text can also be an ISO 8601 time, which is in UTC unless it has an offset. If the
+            value is ``None``, the backoff applies. If it cannot be read, a warning is logged too.
     """
 
     def __init__(self, delay: float | timedelta | datetime | str | None, message: str = "") -> None:

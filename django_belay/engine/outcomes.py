@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -63,6 +64,11 @@ MAX_DELAY = timedelta(days=366)
 RECORDED_FAILURE = "The job made further durable calls after this error, so it is not retried."
 _RETRY_AT = "_belay_retry_at"
 _EXPECTED = "_belay_expected"
+_REPORTED = "_belay_reported"
+#: A larger number in a ``RetryAfter`` is a Unix time. As a delay, it would be over 31 years.
+_MIN_UNIX_TIME = 10**9
+#: A comma, except the one after the weekday of an HTTP date.
+_SEPARATOR = re.compile(r"(?<!mon|tue|wed|thu|fri|sat|sun|day),", re.I)
 
 
 def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseException:
@@ -196,21 +202,43 @@ def has_retry_after(error: BaseException) -> bool:
 
 def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:
     """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff."""
-    delays = []
-    for exc in _flatten(error):
-        if isinstance(exc, RetryAfter) and exc.delay is not None:
-            with suppress(TypeError, ValueError, OverflowError):
-                delays.append(_read_delay(exc.delay, now))
+    requests = (exc for exc in _flatten(error) if isinstance(exc, RetryAfter))
+    delays = [delay for request in requests for delay in _read_delays(request, job, now)]
     return max(delays) if delays else backoff_delay(backoff, job)
 
 
+def _read_delays(request: RetryAfter, job: Job, now: datetime) -> list[timedelta]:
+    """Return the delays in a request. A header that was sent twice has two, separated by a comma."""
+    value = request.delay
+    if value is None:
+        return []
+    parts = _SEPARATOR.split(value) if isinstance(value, str) and as_seconds(value) is None else [value]
+    try:
+        return [_read_delay(part, now) for part in parts]
+    except (TypeError, ValueError, OverflowError):
+        if not vars(request).get(_REPORTED):  # The step's limit, the step and the job each read it.
+            vars(request)[_REPORTED] = True
+            message = "Job %s (%s) raised RetryAfter with the unreadable value %.60r; using the backoff."
+            worker_log.warning(message, job.id, job.kind, value, extra=job_log_fields(job))
+        return []
+
+
 def _read_delay(value: Duration | datetime, now: datetime) -> timedelta:
-    if isinstance(value, str):
-        with suppress(ValueError):
-            return _as_delay(value)
-        value = parsedate_to_datetime(value)
-        value = value.replace(tzinfo=value.tzinfo or UTC)  # An HTTP date without a zone is in UTC.
-    return _as_delay(value.astimezone(UTC) - now if isinstance(value, datetime) else value)
+    if isinstance(value, datetime):
+        return _as_delay(value.astimezone(UTC) - now)
+    if isinstance(value, timedelta):
+        return _as_delay(value)
+    with suppress(ValueError):
+        if float(value) > _MIN_UNIX_TIME:
+            return _as_delay(float(value) - now.timestamp())
+    with suppress(ValueError):
+        return _as_delay(value)
+    text = str(value).strip()
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        moment = parsedate_to_datetime(text)
+    return _as_delay(moment.replace(tzinfo=moment.tzinfo or UTC) - now)
 
 
 def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:

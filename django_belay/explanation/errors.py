@@ -45,13 +45,23 @@ def get_last_error(job: Job) -> dict[str, Any]:
     return errors[-1] if errors and (is_stopped or is_backing_off(job)) else {}
 
 
+def count_throttled_attempts(job: Job) -> int:
+    """Return how many attempts ended with ``RetryAfter``, among those whose errors are stored."""
+    names = ([error.get("type"), *_get_bases(error)] for error in get_errors(job))
+    return sum("django_belay.exceptions.RetryAfter" in classes for classes in names)
+
+
+def _get_bases(error: dict[str, Any]) -> list[Any]:
+    bases = error.get("bases")
+    return bases if isinstance(bases, list) else []
+
+
 def needs_code_change(job: Any) -> bool:
     """Return whether every attempt with the same code and settings raises the job's last error."""
     error = get_last_error(job)
     if has_error(job, "InvalidInput"):
         return "steps" not in error  # A step may read other data when it runs again.
-    bases = error.get("bases")
-    is_unstorable = error.get("type") == _UNSTORABLE or (isinstance(bases, list) and _UNSTORABLE in bases)
+    is_unstorable = _UNSTORABLE in (error.get("type"), *_get_bases(error))
     return is_unstorable or has_error(job, *MISMATCHES, *_CODE_ERRORS)
 
 

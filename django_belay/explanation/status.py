@@ -20,7 +20,7 @@ from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
 
 from .advice import Advice
-from .errors import MISMATCHES, get_last_error, has_error, is_backing_off
+from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
 from .facts import MAX_LISTED, JobFacts
 from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
@@ -257,9 +257,15 @@ class StatusSummary:
             self.job.attempt,
         )
         yield self.style.format(text, when=self._when(self.job.finished_at), count=self.job.attempt)
+        throttled = count_throttled_attempts(self.job)
         has_attempts_left = self.job.attempt < self.job.max_attempts and not find_extension(self.job.kind)
         if has_attempts_left and "type" in get_last_error(self.job):
             yield _("The job had attempts left, but this error was final.")
+        elif throttled and self.job.attempt >= self.job.max_attempts:
+            text = _(
+                "Throttling used {count} of the job's {limit} attempts: RetryAfter counts toward max_attempts."
+            )
+            yield self.style.format(text, count=throttled, limit=self.job.max_attempts)
         if self.job.is_dismissed:
             yield _("The failure was dismissed, so it no longer counts as a problem.")
 

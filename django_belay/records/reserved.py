@@ -122,7 +122,12 @@ ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django
 THROTTLED = _step(
     "$throttled:<call>:<n>", "The job parked to wait for a step's rate limit.", _HIDDEN, _NOT_FORKED
 )
-FREE_RETRY = _step("$free_retry", "A `RetryAfter` has snoozed the job.", _HIDDEN, _NOT_FORKED)
+FREE_RETRY = _step(
+    "$free_retry<suffix>",
+    "A `RetryAfter` has snoozed the job. The second has the suffix `:2`.",
+    _HIDDEN,
+    _NOT_FORKED,
+)
 _step("$wake:<call>", "A signal wait during a sleep. Only earlier releases wrote it.", _HIDDEN)
 
 # The names of signals, which are in their job's scope unless stated otherwise.

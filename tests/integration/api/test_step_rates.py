@@ -136,7 +136,7 @@ def test_each_key_has_its_own_limit(key):
     assert done == [0, 2, 5]
 
 
-@pytest.mark.parametrize(("delay", "pause"), [(600, 600), (None, 77), (1_800_000_000, 86_400)])
+@pytest.mark.parametrize(("delay", "pause"), [(600, 600), (None, 77), (10**8, 86_400)])
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_retry_after_holds_back_the_other_callers(clock, delay, pause, attempts):
     @step(rate="shop", rate_key="shop", max_attempts=attempts, backoff=[77])
@@ -322,6 +322,45 @@ def test_retry_after_is_free_in_a_run_that_advanced(function, settings, options,
     with override_belay(**settings):
         deploy(function, **{"max_attempts": None, **options}).using(**call).enqueue()
         assert [run.outcome for run in drain(with_scheduled=True, limit=2).runs] == outcomes
+
+
+@pytest.mark.parametrize(("refusals", "errors"), [(3, 0), (4, 4)])
+def test_export_that_advances_survives_long_throttling_of_every_step(refusals, errors):
+    """The third refusal of a page reaches the job, in a run that has recorded nothing. A fourth follows no progress."""
+    requests = []
+
+    @step(max_attempts=3, wait_in_place=5)
+    def fetch(page):
+        requests.append(page)
+        if requests.count(page) <= refusals:
+            raise RetryAfter(600)
+
+    def main():
+        do("first")
+        for page in range(4):
+            fetch(page)
+
+    handle = deploy(main, max_attempts=None).enqueue()
+    drain(with_scheduled=True)
+    assert (handle.refresh().state, len(handle.job.errors)) == ("succeeded", errors)
+
+
+def test_steps_before_a_failure_do_not_make_a_retry_free(clock):
+    def main(ctx):
+        do("page")
+        raise ValueError if ctx.job.attempt == 1 else RetryAfter(1)
+
+    deploy(main, max_attempts=None).enqueue()
+    assert [run.outcome for run in drain(with_scheduled=True, limit=2).runs] == ["retry", "retry"]
+
+
+@pytest.mark.needs_owner
+def test_job_that_throttling_has_failed_says_so():
+    handle, output = deploy(advancing, max_attempts=2).enqueue(), StringIO()
+    drain(with_scheduled=True)
+    wait_for_index()
+    call_command("belay_jobs", "show", handle.id, stdout=output)
+    assert "Throttling used 2 of the job's 2 attempts" in " ".join(output.getvalue().split())
 
 
 @pytest.mark.needs_owner

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import math
-from datetime import timedelta
+from datetime import timedelta, timezone
 from email.utils import format_datetime
 from typing import Any
 
@@ -67,6 +67,18 @@ LATER = NOW + timedelta(seconds=90)
         (format_datetime(LATER, usegmt=True), 90),
         (LATER.ctime(), 90),
         ("Sun, 06 Nov 1994 08:49:37 GMT", 0),
+        (LATER.timestamp(), 90),
+        (str(int(LATER.timestamp())), 90),
+        (10**9 + 1, 0),
+        (LATER.isoformat(), 90),
+        (LATER.astimezone(timezone(timedelta(hours=2))).isoformat(), 90),
+        (LATER.replace(tzinfo=None).isoformat(), 90),
+        ("90, 90", 90),
+        ("120,120", 120),
+        ("30, 90", 90),
+        ("1 min, 30 s", 90),
+        (f"{format_datetime(NOW, usegmt=True)}, {format_datetime(LATER, usegmt=True)}", 90),
+        (f"{LATER.isoformat()}, {LATER.isoformat()}", 90),
         ("9" * 400, 366 * 86400),
         *((unreadable, 7) for unreadable in (None, "", "soon", "nan", "Sun, 99 Nov 1994 08:49:37 GMT", [1])),
     ],
@@ -74,6 +86,14 @@ LATER = NOW + timedelta(seconds=90)
 )
 def test_retry_after_replaces_the_backoff(delay: Any, seconds: float) -> None:
     assert classify(RetryAfter(delay), backoff=[7.0]).ready_at == NOW + timedelta(seconds=seconds)
+
+
+@pytest.mark.parametrize(("delay", "warnings"), [("soon", 1), ([1], 1), (None, 0), ("5, 5", 0)])
+def test_unreadable_retry_after_is_logged_once(caplog: Any, delay: Any, warnings: int) -> None:
+    error = RetryAfter(delay)
+    classify(error)
+    classify(error)
+    assert caplog.text.count(f"unreadable value {delay!r}") == warnings
 
 
 def test_retry_after_overrides_retry_on_but_not_the_limits() -> None:

@@ -14,12 +14,13 @@ Neither signal affects how the job runs. ``inspection/retrying.py`` ignores thos
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from django_belay.contract.error_entry import storable_entry
-from django_belay.contract.job import JSON, Signal, Step
+from django_belay.contract.job import JSON, Job, Signal, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.history.steps import Steps
@@ -38,6 +39,15 @@ class _Backoff(NamedTuple):
     call: str
     until: datetime
     is_short: bool
+
+
+def _get_failure_time(job: Job) -> datetime | None:
+    """Return when the job's last attempt failed. Another SDK may store any JSON in ``errors``."""
+    match job.errors:
+        case [*_, {"at": str(text)}]:
+            with suppress(ValueError):
+                return datetime.fromisoformat(text).astimezone(UTC)
+    return None
 
 
 class Backoffs:
@@ -105,12 +115,12 @@ class Backoffs:
             worker_log.warning(message, job.id, type(failure).__name__, extra=job_log_fields(job))
 
     def _is_free(self, error: BaseException) -> bool:
-        """Return whether an error is a ``RetryAfter`` in a run that has advanced and has the default attempts."""
+        """Return whether an error is a ``RetryAfter`` of a job that has advanced and has the default attempts."""
         job, options, settings = self._run.job, self._run.definition.options, self._services.options
         is_set = settings.is_max_attempts_set or options.max_attempts is not None
         if is_set or job.max_attempts != settings.max_attempts or not is_only_retry_after(error):
             return False
-        return self._steps.has_advanced() and not is_final(
+        return self._steps.has_advanced(_get_failure_time(job)) and not is_final(
             error, replace(job, attempt=job.attempt - 1), options
         )
 
@@ -120,8 +130,9 @@ class Backoffs:
         message = "Job %s (%s) raised RetryAfter after a new step; retrying it without consuming an attempt."
         worker_log.warning(message, job.id, job.kind, extra=job_log_fields(job))
         with self._run.engine():
-            if not self._steps.find(FREE_RETRY):  # It tells later runs to delete the signals.
-                self._steps.record(FREE_RETRY, None)
+            # The record tells later runs which steps have been counted, and to delete the signals.
+            earlier = sum(name.startswith(FREE_RETRY) for name in self._steps.names())
+            self._steps.record(f"{FREE_RETRY}:{earlier + 1}" if earlier else FREE_RETRY, None)
 
     def _store_free_retry(self, error: BaseException) -> None:
         entry = build_error_entry(error, self._run.job, now=self._services.clock.now())

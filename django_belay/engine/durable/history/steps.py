@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial
 from time import monotonic
@@ -30,7 +30,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ForeignReservedStep, Snooze
 from django_belay.records.compensations import BlockResult, get_ended_step
-from django_belay.records.reserved import COST
+from django_belay.records.reserved import COST, FREE_RETRY
 from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
@@ -243,11 +243,19 @@ class Steps(StepCosts):
         is_at_risk = name in self._rollbacks and (self._uncommitted[name] or self._is_rolled_back(name))
         return name in self.history.steps and not is_at_risk
 
-    def has_advanced(self) -> bool:
-        """Return whether this run has recorded the result of a step that later runs will skip."""
-        history = self._history
-        names = [] if history is None else list(history.steps)[history.loaded :]
-        return any(not is_reserved(name) and self.survives_rollback(name) for name in names)
+    def has_advanced(self, failed_at: datetime | None) -> bool:
+        """Return whether a step that later runs will skip has finished since the last failure or free retry."""
+        for step in reversed(list(self.history.steps.values())):
+            if step.name.startswith(FREE_RETRY):
+                return False
+            if (
+                step.job_id == self._run.job.id
+                and not is_reserved(step.name)
+                and self.survives_rollback(step.name)
+            ):
+                is_new = not self.history.is_loaded(step.name)
+                return is_new or failed_at is None or (step.inserted_at or failed_at) > failed_at
+        return False
 
     def record_block_result(self, record: str, result: BlockResult) -> None:
         """Record how the block of a tentative record has ended, even if the run must stop."""
