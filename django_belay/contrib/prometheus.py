@@ -30,6 +30,7 @@ from django_belay.db import storage_for_client, without_waiting_for_owner
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.problems.metrics import Worker, count_free_slots, read_queues
+from django_belay.problems.step_rates import RateUsage, read_usage
 from django_belay.storage.base import QueueStats
 
 #: The values of the ``state`` label, which are attributes of ``QueueStats``.
@@ -75,7 +76,13 @@ class BelayCollector(Collector):
         """Return the metrics without querying the database. A registry needs their names to filter them."""
         now = datetime.now(UTC)
         storage = _storage_metrics(dict.fromkeys(_STORAGE_STATS, 0))
-        return [_up_metric(False), *_queue_metrics((), {}, now), *_worker_metrics((), None), *storage]
+        return [
+            _up_metric(False),
+            *_queue_metrics((), {}, now),
+            *_worker_metrics((), None),
+            *_rate_metrics(()),
+            *storage,
+        ]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, or only `belay_up` with the value 0 if the storage backend is unavailable."""
@@ -91,13 +98,16 @@ def _read_families() -> list[Metric]:
         storage = storage_for_client().storage
         stats, nodes, retrying, free = client.stats(), storage.list_nodes(), None, None
         workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes]
+        rates: Sequence[RateUsage] = ()
         with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
             queues = read_queues(workers, stats, now)
             retrying = {queue.name: queue.retrying for queue in queues}
             free = count_free_slots(workers, queues)
+            rates = read_usage(now)
         return [
             *_queue_metrics(stats, retrying, now),
             *_worker_metrics(workers, free),
+            *_rate_metrics(rates),
             *_storage_metrics(storage.stats()),
         ]
     except BelayError:
@@ -148,6 +158,21 @@ def _worker_metrics(processes: Sequence[Worker], free: Mapping[str, int] | None)
                 slots.add_metric((name, "free"), _get_counter(free, name))
         jobs_run.add_metric((name,), _get_counter(worker.stats, "ran"))
     yield from (workers, slots, jobs_run)
+
+
+def _rate_metrics(rates: Iterable[RateUsage]) -> Iterator[Metric]:
+    waiting = GaugeMetricFamily(
+        "belay_rate_waiting_jobs", "Number of jobs that wait for a step's rate limit.", labels=("rate",)
+    )
+    backlog = GaugeMetricFamily(
+        "belay_rate_backlog_seconds",
+        "Time that a step's rate limit needs for its parked jobs.",
+        labels=("rate",),
+    )
+    for usage in rates:
+        waiting.add_metric((usage.name,), usage.waiting)
+        backlog.add_metric((usage.name,), usage.backlog.total_seconds())
+    yield from (waiting, backlog)
 
 
 def _get_counter(stats: Mapping[str, Any], name: str) -> float:

@@ -60,6 +60,11 @@ class QueueTable:
         """The names of the queues that are paused in the settings or at run time."""
         return self.state.paused
 
+    @property
+    def paused_everywhere(self) -> list[str]:
+        """The names of the queues that were paused at run time on all nodes."""
+        return [row.name for row in self._rows if row.paused]
+
     def get_limits(self, queue: str) -> Limits:
         """Return a queue's limits, which are empty if it is not served."""
         return self.state.served.get(queue, _DEFAULTS).limits

@@ -103,8 +103,7 @@ class StatusSummary:
             return self.style.format(_("Sleeping until {when}."), when=when)
         rate = None if self.job.display_state == "retrying" else self.facts.awaited_rate
         if rate:
-            text = _("Waiting until {when} for rate limit {name}.")
-            return self.style.format(text, when=when, name=self.style.name(rate))
+            return self.style.format(_("Waiting for rate limit {name}."), name=self.style.name(rate))
         if is_backing_off(self.job):
             text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
             return self.style.format(text, number=self.job.attempt, when=when)

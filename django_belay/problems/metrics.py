@@ -23,6 +23,7 @@ from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.gaps import KindGaps, find_gaps
 from django_belay.problems.mismatches import MismatchGroup, find_mismatch_groups
 from django_belay.problems.rates import read_units_spent
+from django_belay.problems.step_rates import RateUsage, read_usage
 from django_belay.problems.unknown_kinds import count_unknown_kinds
 from django_belay.queues import QueueInfo
 from django_belay.records.reserved import CLEANUP, DIVERGED_SCOPE
@@ -108,6 +109,7 @@ class Metrics:
         gaps: The aborted jobs whose compensations may have missed some work.
         mismatches: The groups of jobs that a mismatch has frozen.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
+        step_rates: The state of each limit in ``RATES``.
         storage: Backend statistics from ``Storage.stats()``.
     """
 
@@ -124,6 +126,7 @@ class Metrics:
     gaps: Sequence[KindGaps] = ()
     mismatches: Sequence[MismatchGroup] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
+    step_rates: Sequence[RateUsage] = ()
 
 
 def read_metrics() -> Metrics:
@@ -151,6 +154,7 @@ def read_metrics() -> Metrics:
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
         gaps=find_gaps(),
+        step_rates=read_usage(now),
     )
 
 

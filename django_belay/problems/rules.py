@@ -31,6 +31,8 @@ from django_belay.utils.printable import printable
 
 #: A due job that has waited this long is a problem.
 LONG_WAIT: Final = timedelta(minutes=5)
+#: A step's rate limit that needs this long for its parked jobs, and more than one period, is a problem.
+LONG_BACKLOG: Final = timedelta(hours=1)
 #: How long to report a missed run that the workers will not make up for.
 SKIPPED_RUN_AGE: Final = timedelta(days=1)
 MAX_DEAD_ROWS: Final = 50_000
@@ -62,6 +64,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _gaps,
         _unknown_kinds,
         _queues,
+        _rate_backlogs,
         _schedules,
         _storage,
     )
@@ -360,6 +363,19 @@ def _explain_backlog(queue: QueueMetrics) -> str:
         "Jobs in queue %(queue)s have waited up to %(duration)s although workers have free slots. Check the "
         "worker logs."
     )
+
+
+def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
+    for usage in metrics.step_rates:
+        period = timedelta(seconds=max(rate.period_s for rate in usage.used))
+        if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
+            text = _(
+                "Rate limit %(name)s needs %(duration)s for the jobs that wait for it (%(count)s affected)."
+            )
+            values = {"duration": format_duration(usage.backlog), "count": format_number(usage.waiting)}
+            yield Problem(
+                f"rate-backlog:{usage.name}", "warning", text % {"name": _name(usage.name), **values}
+            )
 
 
 def _schedules(metrics: Metrics) -> Iterator[Problem]:

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
-from django.db.models import Count, Max, Sum
+from django.db.models import BigIntegerField, Count, Exists, Max, OuterRef, Sum
+from django.db.models.functions import Cast, Substr
 
 from django_belay import conf
 from django_belay.contract.admission import Rate
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
-from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_ticket_expiry_ms
-
-#: The number of keys whose bookings are read.
-MAX_BOOKINGS = 500
+from django_belay.records.step_lines import KEY_END, SINCE_END, get_scope
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,8 +24,8 @@ class RateUsage:
 
     Attributes:
         used: For each quota, the calls in its last period. For a limit per key, those of the busiest key.
-        waiting: The callers that are next in line. Jobs that are parked until a later turn are not included.
-        booked_until: When the last of those turns ends.
+        waiting: The jobs that wait for the limit, in place or parked.
+        backlog: The time that the limit needs to serve one call of each parked job, for the key with the most.
         paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
         paused_until: When the last of those pauses ends.
     """
@@ -35,7 +33,7 @@ class RateUsage:
     name: str
     used: Mapping[Rate, int]
     waiting: int
-    booked_until: datetime | None
+    backlog: timedelta
     paused_keys: int
     paused_until: datetime | None
 
@@ -64,24 +62,24 @@ def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
     tickets = rows.filter(bucket__startswith=limit.ticket_bucket).values_list("window_start", "count")
     pauses = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now))
     pause = pauses.aggregate(keys=Count("bucket", distinct=True), until=Max("window_start"))
+    parked = _count_parked(name, now)
     return RateUsage(
         name=name,
         used={rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates},
-        waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets),
-        booked_until=_read_last_booking(limit, now),
+        waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets) + sum(parked),
+        backlog=limit.get_duration(max(parked, default=0)),
         paused_keys=pause["keys"],
         paused_until=pause["until"] and from_ms(pause["until"]),
     )
 
 
-def _read_last_booking(limit: StepLimit, now: datetime) -> datetime | None:
+def _count_parked(name: str, now: datetime) -> list[int]:
+    """Return the number of jobs in the line of each key. The waiters of cancelled or frozen jobs don't count."""
     jobs = stored_jobs()
-    signals = Signal.objects.using(jobs.db).filter(
-        scope=BOOKING_SCOPE, name__startswith=limit.identity, name__endswith=limit.booking_suffix
+    parked = jobs.filter(pk=OuterRef("job"), state__in=("ready", "awaiting"), ready_at__gt=now)
+    waiters = Signal.objects.using(jobs.db).filter(scope=get_scope(name))
+    waiting = waiters.annotate(job=Cast(Substr("name", SINCE_END + 1), BigIntegerField())).filter(
+        Exists(parked)
     )
-    payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
-    ends = {
-        booking["job"]: from_ms(booking["until"]) for booking in payloads if booking["until"] > to_ms(now)
-    }
-    unfinished = jobs.filter(pk__in=ends, finished_at=None).values_list("pk", flat=True)
-    return max((ends[job_id] for job_id in unfinished), default=None)
+    by_key = waiting.values(key=Substr("name", 1, KEY_END)).annotate(jobs=Count("job", distinct=True))
+    return list(by_key.order_by().values_list("jobs", flat=True))

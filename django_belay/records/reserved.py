@@ -176,7 +176,9 @@ RESTORED_SCOPE = _scope(
     "$restored", "A job that is newer than a restored database.", kept=Lifetime.UNFINISHED
 )
 ABORTED_SCOPE = _scope("$serial", "A serial job whose line waits for its cleanup, on the journal.")
-BOOKING_SCOPE = _scope("$booking", "The last turn that a parked job has booked under a step's rate limit.")
+WAITER_SCOPE = _scope("$throttled:<limit>", "The place of a parked job in the line for a step's rate limit.")
+LINE_SCOPE = _scope("$rate_line", "Whose turn it is in such a line, and when to wake its next jobs.")
+BOOKING_SCOPE = _scope("$booking", "The last turn that a worker of 1.2 booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
 

@@ -1,17 +1,16 @@
 """The stored state of the rate limits of steps, and the arithmetic that says when one has room.
 
-Each limit has four kinds of records, and a limit per key has them for each key:
+Each limit has three kinds of records, and a limit per key has them for each key:
 
 - *Slices* count the calls, as for a queue's strict limit. They alone keep the calls within the limit. A limit
   with several *quotas* has slices for each period, and a call is added to all of them or to none.
 - A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
 - A *ticket* gives a waiting caller its place. A call may start only if that leaves a unit for each earlier ticket.
   The ticket's number is its ``window_start``, and ``count`` is the number of seconds after which it expires.
-- The last *booking* is the end of the turns that parked jobs have been given. The next turn starts there, so
-  that these jobs resume no faster than the limit can serve them. A booking lapses when its job has finished,
-  because a backlog that was cancelled must not delay the next one.
 
-PostgreSQL evaluates the same rules in ``take_step_unit.sql`` and ``book_turn.sql``.
+A job that parks gives up its ticket for a place in the limit's line (``records.step_lines``).
+
+PostgreSQL evaluates the same rules in ``take_step_unit.sql``.
 """
 
 from __future__ import annotations
@@ -61,13 +60,9 @@ class StepLimit:
         return f"{json.dumps(self.name)}:{self.key_hash}"
 
     @property
-    def booking_name(self) -> str:
-        return self.identity + self.booking_suffix
-
-    @property
-    def booking_suffix(self) -> str:
-        """Turns that were booked at another rate do not count."""
-        return f":{self.allowed}/{self.period_s}"
+    def quota(self) -> str:
+        """A text that changes with any of the quotas."""
+        return ",".join(f"{quota.allowed}/{quota.period_s}" for quota in self.quotas)
 
     @property
     def pause_bucket(self) -> str:
@@ -91,6 +86,10 @@ class StepLimit:
         """The longest time for which a unit counts: the period, the width of a slice and the margins."""
         return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) * 1.5
 
+    def get_duration(self, calls: int) -> timedelta:
+        """Return the time that a limit which is in constant use needs for some calls."""
+        return timedelta(seconds=self.period_s * calls / self.allowed)
+
     def get_slice(self, taken_at: datetime) -> tuple[str, int]:
         """Return the ``bucket`` and ``window_start`` of the row that counts a unit of the slowest quota."""
         slices = Slices(self.rate, "", taken_at + get_margin(self.rate) / 2)
@@ -102,6 +101,15 @@ class StepLimit:
 
     def get_slice_range(self, now: datetime) -> tuple[int, int]:
         return Slices(self.rate, "", now).slice_range
+
+    def list_ranges(self, now: datetime) -> list[tuple[str, int, int]]:
+        """Return the ``bucket`` and the first and last ``window_start`` of the rows that ``read_refusal()`` needs."""
+        slices = [(quota.get_slice(now)[0], *quota.get_slice_range(now)) for quota in self.quotas]
+        return [
+            (self.ticket_bucket, 0, sys.maxsize),
+            (self.pause_bucket, to_ms(now) + 1, sys.maxsize),
+            *slices,
+        ]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -117,6 +125,9 @@ class Refusal:
     slices: list[tuple[int, int]]
     ahead: int
     paused_until: int
+
+    def without_tickets(self) -> Refusal:
+        return replace(self, ahead=0)
 
     def count_room(self, limit: StepLimit) -> int:
         """Return how many calls could start now, after one for each earlier ticket."""
@@ -141,6 +152,9 @@ class JointRefusal(Refusal):
     """The state of a limit with several quotas. ``parts`` has that of each, in the order of ``limit.quotas``."""
 
     parts: Sequence[Refusal]
+
+    def without_tickets(self) -> Refusal:
+        return replace(self, ahead=0, parts=[part.without_tickets() for part in self.parts])
 
     def count_room(self, limit: StepLimit) -> int:
         return min(part.count_room(quota) for part, quota in zip(self.parts, limit.quotas, strict=True))

@@ -24,6 +24,7 @@ from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
+from django_belay.engine.supervisor import waker
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import StoredOutcome, outcome_name
 from django_belay.engine.worker.process import new_incarnation
@@ -223,9 +224,19 @@ class _Drain:
         while self._is_below_limit():
             self._sweeper.reconcile()
             checked_at = self._clock.now()
-            if not self._run_due() and not (with_scheduled and self._advance_to_next_job(checked_at)):
+            room_at = self._wake_throttled()
+            if not self._run_due() and not (
+                with_scheduled and self._advance_to_next_job(checked_at, room_at)
+            ):
                 break
         return DrainReport(runs=tuple(self._runs))
+
+    def _wake_throttled(self) -> datetime | None:
+        """Wake the jobs that the rate limits of steps have room for, and return when there will be more."""
+        if not self._services.options.rates:
+            return None
+        skipped = set(self._storage.list_used_queues()) - {queue.name for queue in self._active_queues()}
+        return waker.wake_all(self._services, skipped)
 
     def _is_below_limit(self) -> bool:
         if self._limit is not None:
@@ -365,8 +376,8 @@ class _Drain:
         if must_raise and run.outcome in ("failed", "retry") and run.error is not None:
             raise run.error
 
-    def _advance_to_next_job(self, after: datetime) -> bool:
-        """Advance the clock until the first job that is due ``after`` a time, and return whether there is one."""
+    def _advance_to_next_job(self, after: datetime, room_at: datetime | None) -> bool:
+        """Return whether a job is due ``after`` a time. If so, advance the clock to it or an earlier ``room_at``."""
         scheduled = JobFilter(states=_READY, queue=self._queue)
         ready = self._storage.list_jobs(scheduled, limit=_MAX_LISTED)
         paused = {info.name for info in queues.list() if _is_paused_here(info)}
@@ -382,7 +393,7 @@ class _Drain:
         for ready_at, job_id in sorted(due_times):
             # A job that only another SDK can resume would also be snoozed forever.
             if find_foreign_step(self._storage.get_steps(job_id)) is None:
-                self._clock.advance_to(max(ready_at, self._clock.now()))
+                self._clock.advance_to(max(min(ready_at, room_at or ready_at), self._clock.now()))
                 return True
         return False
 

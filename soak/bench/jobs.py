@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import time
 
+from django.conf import settings
+
 from django_belay import job, step
+
+if "RATES" in settings.BELAY:
+    from soak.bench import limited_jobs  # noqa: F401
 
 
 @job(queue="bench")

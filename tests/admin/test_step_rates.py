@@ -7,18 +7,49 @@ from datetime import timedelta
 
 import pytest
 from django.urls import reverse
+from prometheus_client import CollectorRegistry
 
+from django_belay.contract.actions import Cancel
+from django_belay.contract.job import NewJob
+from django_belay.contrib.prometheus import BelayCollector
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.records.slices import to_ms
+from django_belay.records import step_lines
+from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 from django_belay.testing import override_belay
 from tests.admin.helpers import page_text
-from tests.admin.test_queue_keys import add, command
+from tests.admin.test_queue_keys import command
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
 
 OVERVIEW = reverse("admin:belay_overview")
+
+
+def park(limit, count, now, ticket=0):
+    until, lane = now + timedelta(days=1), step_lines.get_lane(limit.key_hash, "default", 0, "")
+    jobs = [NewJob(kind="shop.send", ready_at=until)] * count
+    ids = [one.job_id for one in storage().insert_jobs(jobs, now=now)]
+    for job_id in ids:
+        name, waiter = step_lines.get_waiter_name(lane, now, job_id), step_lines.build_waiter(until, None, 1)
+        storage().join_step_line(limit, name, waiter, ticket=ticket, due_at=now, now=now)
+    return ids
+
+
+def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
+    now, registry = belay_clock.now(), CollectorRegistry()
+    registry.register(BelayCollector())
+    ids = park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 3, now)
+    wait_for_index(5)
+    with override_belay(RATES={"mail": "1/h"}):
+        text = "Rate limit mail needs 3 h for the jobs that wait for it (3 affected)."
+        assert f"Warning: {text}" in command("belay_stats")
+        assert text in page_text(viewer.get(OVERVIEW))
+        assert registry.get_sample_value("belay_rate_backlog_seconds", {"rate": "mail"}) == 3 * 3600
+        storage().control(Cancel(), ids[1:], now=now)
+        wait_for_index(5)
+        assert "Rate limit mail needs" not in command("belay_stats")
+        assert registry.get_sample_value("belay_rate_waiting_jobs", {"rate": "mail"}) == 1
 
 
 def test_nothing_is_shown_without_rates(viewer):
@@ -27,22 +58,20 @@ def test_nothing_is_shown_without_rates(viewer):
 
 
 def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
-    now, [job_id] = belay_clock.now(), add("acme")
+    now = belay_clock.now()
     limit = StepLimit(name="shop", allowed=2, period_s=60, key_hash="a" * 32)
     for caller in range(6):
         storage().take_step_unit(limit, make_ticket(caller, now), lifetime_s=30, now=now)
-    storage().book_turn(
-        limit, make_ticket(5, now), job_id, earliest=now, length=timedelta(minutes=9), now=now
-    )
+    park(limit, 18, now, ticket=make_ticket(5, now))
     storage().debit_counters([(limit.pause_bucket, to_ms(now + timedelta(minutes=5)), 1)], now=now)
     wait_for_index(5)
     with override_belay(RATES={"crm": "10/s", "shop": {"allowed": 2, "period": 60, "per_key": True}}):
         text = page_text(viewer.get(OVERVIEW))
         assert "crm 0 of 10 per 1 s 0 - -" in text
-        assert "shop paused keys: 1 Busiest key: 2 of 2 per 60 s 3 in 9 min in 5 min" in text
-        assert "shop 2 2 60 true 3 " in command("belay_stats")
+        assert "shop paused keys: 1 Busiest key: 2 of 2 per 60 s 21 9 min in 5 min" in text
+        assert "shop 2 2 60 true 21 540 " in command("belay_stats")
         _, shop = json.loads(command("belay_stats", "--format=json"))["rates"]
-    assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 3, 1)
+    assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 21, 1)
     assert shop["paused_until"] < shop["booked_until"]
 
 

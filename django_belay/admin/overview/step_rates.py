@@ -8,23 +8,25 @@ from datetime import datetime
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import format_duration, format_number
 from django_belay.admin.formatting import time_tag, tone_badge
 from django_belay.admin.payload import sanitize
 from django_belay.contract.admission import Rate
 from django_belay.explanation.times import format_relative
-from django_belay.problems.step_rates import RateUsage, read_usage
+from django_belay.problems.metrics import Metrics
+from django_belay.problems.step_rates import RateUsage
 
 
-def get_rate_rows(now: datetime) -> Iterator[tuple[str, dict[str, str]]]:
+def get_rate_rows(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a row of ``table.html`` for each limit in ``RATES``."""
-    for usage in read_usage(now):
+    now = metrics.now
+    for usage in metrics.step_rates:
         cells = {
             _("Calls"): format_html_join(
                 "", "<div>{}</div> ", ([_render_calls(*one)] for one in usage.used.items())
             ),
             _("Waiting callers"): format_number(usage.waiting),
-            _("Last booked turn ends"): _render_time(usage.booked_until, now),
+            _("Backlog"): format_duration(usage.backlog) if usage.backlog else "-",
             _("Pause ends"): _render_time(usage.paused_until, now),
         }
         yield format_html("{} {}", sanitize(usage.name), _render_badge(usage)), cells

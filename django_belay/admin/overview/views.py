@@ -100,7 +100,7 @@ class OverviewAdmin(PageAdmin):
             "queue_count": len(table.queues),
             "queue_numbers": table.numeric_columns,
             "legend": _legend(outcomes) if outcomes.queues else "",
-            "rates": list(get_rate_rows(metrics.now)),
+            "rates": list(get_rate_rows(metrics)),
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
             "schedules": list(_schedules(request, metrics)),

@@ -163,11 +163,16 @@ class Attempt:
                 value = function()
         except (Exception, Cancel, Fail, Park, Snooze) as error:
             if self._calls:
-                self.calls.end(error, parked_on=self.parked_on)
+                self._end_with(error)
             raise
         if self._calls:
             self.calls.end()
         return self._continuation or value
+
+    def _end_with(self, error: BaseException) -> None:
+        self.calls.end(error, parked_on=self.parked_on)
+        if self.throttles:
+            self.throttles.join_lines(self, error)
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Await the job's function."""
@@ -182,7 +187,7 @@ class Attempt:
             if self._coordinators and not isinstance(error, Cancel | Fail):
                 await self.coordinator.wait_for_steps()
             if self._calls:
-                await self.coordinator.call(partial(self.calls.end, error, parked_on=self.parked_on))
+                await self.coordinator.call(partial(self._end_with, error))
             raise
         finally:
             self.root.owner = None

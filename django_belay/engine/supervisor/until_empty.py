@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
+from django_belay.records import step_lines
 from django_belay.records.reserved import BOOKING_SCOPE, RETRYING_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.storage.base import JobFilter
@@ -80,12 +81,14 @@ class EmptyCheck:
 
 
 def _has_parked_work(services: Services, queues: Sequence[str]) -> bool:
-    """Return whether a job is parked for a short backoff, a free ``RetryAfter`` or a turn under a step's limit."""
+    """Return whether a job is parked for a short backoff, a free ``RetryAfter`` or a step's rate limit."""
     storage, now_ms = services.storage, to_ms(services.clock.now())
     ids = [int(one.name) for one in storage.list_signals(RETRYING_SCOPE) if one.payload.get("keeps_worker")]
     ids += [
         one.payload["job"] for one in storage.list_signals(BOOKING_SCOPE) if one.payload["until"] > now_ms
     ]
+    for name in services.options.rates:
+        ids += [step_lines.get_job_id(one.name) for one in storage.list_signals(step_lines.get_scope(name))]
     filters = (JobFilter(ids=ids, states=["ready"], queue=queue) for queue in queues)
     return bool(ids) and any(storage.list_jobs(one, limit=1) for one in filters)
 

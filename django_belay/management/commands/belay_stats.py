@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -13,7 +14,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
-from django_belay.problems.step_rates import RateUsage, read_usage
+from django_belay.problems.step_rates import RateUsage
 
 COLUMNS = (
     "queue",
@@ -54,14 +55,14 @@ class Command(output.PrintingCommand):
         for queue in queues:
             if queue["queue"] in busiest:
                 queue["busiest"] = dataclasses.asdict(busiest[queue["queue"]])
-        rates = [_describe_quota(usage, rate) for usage in read_usage(metrics.now) for rate in usage.used]
+        rates = [_describe_quota(usage, rate) for usage in metrics.step_rates for rate in usage.used]
         nodes, stats = [(worker.node, worker.status) for worker in metrics.workers], dict(metrics.storage)
         is_journal = conf.get().journal is not None
         if self.format == "json":
             data = {
                 "problems": [problem.as_dict() for problem in problems],
                 "queues": queues,
-                **({"rates": rates} if rates else {}),
+                **({"rates": [_add_booked_until(rate, metrics.now) for rate in rates]} if rates else {}),
                 "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
                 "journal": stats if is_journal else None,
                 "postgres": None if is_journal else stats,
@@ -144,10 +145,15 @@ def _describe_quota(usage: RateUsage, rate: Rate) -> dict[str, Any]:
         "period": rate.period_s,
         "per_key": rate.per_key,
         "waiting": usage.waiting,
-        "booked_until": usage.booked_until,
+        "backlog_s": round(usage.backlog.total_seconds()),
         "paused_keys": usage.paused_keys,
         "paused_until": usage.paused_until,
     }
+
+
+def _add_booked_until(rate: dict[str, Any], now: datetime) -> dict[str, Any]:
+    """Add the key with which 1.2 reported the end of a backlog."""
+    return {**rate, "booked_until": now + timedelta(seconds=rate["backlog_s"]) if rate["backlog_s"] else None}
 
 
 def _find_keys(metrics: Metrics, names: set[str]) -> dict[str, BusiestKeys]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Protocol
 
 from django_belay.contract.admission import Rate
+from django_belay.contract.job import JSON
 from django_belay.records.step_limits import Refusal, StepLimit
-from django_belay.storage.base.marks import local, write
+from django_belay.storage.base.marks import local, read, write
 
 
 class RateStorage(Protocol):
@@ -23,15 +25,32 @@ class RateStorage(Protocol):
     ) -> Refusal | None:
         """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason."""
 
+    @read()
+    def has_step_lines(self) -> bool:
+        """Return whether parked jobs can be woken, which a journal owner of 1.2 cannot do."""
+
     @write(repeatable=True)
-    def book_turn(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime:
-        """Exchange a ticket for a turn after all that are booked, and return when the turn starts."""
+    def join_step_line(
+        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, due_at: datetime, now: datetime
+    ) -> None:
+        """Exchange a ticket for a place in the limit's line, and make the line due by ``due_at``."""
+
+    @read()
+    def list_first_waiters(self, limit: StepLimit) -> list[str]:
+        """Return the name of each queue's first waiter in the limit's line."""
+
+    @read()
+    def list_step_lines(self, quotas: Mapping[str, str], *, due_at: datetime | None) -> list[tuple[str, str]]:
+        """Return the limit's name and the key's hash for each line of the limits that ``quotas`` names.
+
+        With ``due_at``, return only the lines that are due then or whose quota has changed.
+        """
+
+    @write(repeatable=True)
+    def wake_step_waiters(
+        self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
+    ) -> datetime | None:
+        """Wake a job for each unit that is free within ``lead``, except in the ``skipped`` queues.
+
+        Return when to call this again: ``now`` to finish the search, or when a full limit will have room.
+        """

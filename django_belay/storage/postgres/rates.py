@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.names import resource_lock
-from django_belay.records.reserved import BOOKING_SCOPE
-from django_belay.records.slices import from_ms, to_ms
+from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import Refusal, StepLimit, join_refusals
 from django_belay.storage.postgres.claims import MAX_WAIT_MS, lock_queue, rate_params
 from django_belay.storage.postgres.session import Reply, StoreMixin, Transaction, atomically
@@ -48,27 +47,3 @@ class RateMixin(StoreMixin):
             for expiries, counts, ahead, paused_until in rows
         ]
         return join_refusals(parts)
-
-    def book_turn(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime:
-        length_ms = length // timedelta(milliseconds=1)
-        params = {
-            "scope": BOOKING_SCOPE,
-            "name": limit.booking_name,
-            "ticket_bucket": limit.ticket_bucket,
-            "ticket": ticket,
-            "booked_by": job_id,
-            "earliest_ms": to_ms(earliest),
-            "length_ms": length_ms,
-            "now": now,
-        }
-        [(until_ms,)] = self.session.run("book_turn", params)
-        return from_ms(until_ms - length_ms)

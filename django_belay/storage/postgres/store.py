@@ -28,6 +28,7 @@ from django_belay.storage.postgres.runtime import RuntimeMixin
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.signals import SignalMixin, create_signal_reader
 from django_belay.storage.postgres.starts import StartMixin, create_start_writer
+from django_belay.storage.postgres.step_lines import StepLineMixin
 from django_belay.storage.postgres.steps import (
     StepMixin,
     create_history_reader,
@@ -45,6 +46,7 @@ class PostgresStore(
     LeaseMixin,
     MessageMixin,
     RateMixin,
+    StepLineMixin,
     ReadMixin,
     ReconcileMixin,
     RetentionMixin,

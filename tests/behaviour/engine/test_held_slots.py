@@ -14,8 +14,6 @@ from django_belay.engine.held_slots import HeldSlots, Hold
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Resource, current_run
 from django_belay.exceptions import StepTimeout
-from django_belay.records.slices import hash_key, to_ms
-from django_belay.records.step_limits import StepLimit, make_ticket
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
@@ -115,20 +113,19 @@ def test_draining_process_leaves_held_slots_to_its_replacement(make_child):
     eventually(lambda: Counter(map(worker.state, waiting)) == {"ready": 2})
 
 
-def test_job_that_parks_twice_leaves_no_unit_idle_and_keeps_its_place(driver):
-    store, clock = driver.store, driver.clock
-    limit = StepLimit(name="crm", allowed=1, period_s=1, key_hash=hash_key(""))
-    driver.deploy(lambda: step(name="fetch", rate="crm")(lambda: "done")(), rates={"crm": (limit.rate,)})
-    for seconds in (60, 120):
-        store.debit_counters([(limit.pause_bucket, to_ms(clock.now()) + seconds * 1000, 1)], now=clock.now())
-        due = driver.run().ready_at
-    clock.set(due)
-    ticket = make_ticket(0, due)
-    served, refused = (store.take_step_unit(limit, ticket, lifetime_s=600, now=due) for _ in range(2))
-    assert (served, refused.ahead) == (None, 0)
-    clock.advance(2)
-    driver.bench.services.held_slots.on_held = lambda: pytest.fail("It waited behind a later ticket.")
-    assert driver.run().state == "succeeded"
+def test_waits_in_place_go_by_priority(make_child):
+    worker = make_child(
+        lambda: step(name="fetch", rate="crm")(lambda: None)(), step_defaults=LONG, rates=RATES
+    )
+    held = worker.bench.services.held_slots._held
+    worker.start()
+    first = worker.add()
+    eventually(lambda: worker.state(first) == "succeeded")
+    ids = []
+    for priority in (5, 0, -5):
+        ids.append(worker.add(priority=priority))
+        eventually(lambda: len(held) == len(ids))
+    assert [run.job.id for run in sorted(held.copy(), key=held.get)] == ids[::-1]
 
 
 def test_longest_turn_parks_first_and_longest_wait_last(clock):

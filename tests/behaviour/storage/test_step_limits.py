@@ -92,7 +92,8 @@ def test_pause_applies_to_one_limit_and_key(store, clock):
     assert take(store, clock) is None
 
 
-def test_turns_follow_each_other_unless_the_backlog_was_cancelled(store, clock):
+def test_journal_still_books_turns_for_older_workers(journal_store, clock):
+    store = journal_store
     now, ids = clock.now(), [Workbench(store, clock).add() for _ in range(3)]
     ticket = make_ticket(0, now)
     assert [take(store, clock, ticket, 60) for _ in range(3)][-1]

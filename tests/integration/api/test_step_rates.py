@@ -99,14 +99,24 @@ def test_backlog_is_served_in_order_and_each_job_parks_once():
     assert done == list(range(12))
 
 
-def test_parked_job_is_not_starved_by_newcomers(clock):
+@pytest.mark.parametrize(("priority", "place"), [(0, 2), (-1, 4)])
+def test_only_a_higher_priority_overtakes_a_parked_job(clock, priority, place):
     main = deploy(lambda what: limited()(what))
     main.enqueue_many([{"what": what} for what in ("a", "b", "parked")])
-    for _ in range(3):
-        drain()
-        clock.advance(64)
-        main.using(priority=-1).enqueue_many([{"what": "new"}] * 2)
-    assert done == ["a", "b", "new", "new", "new", "parked"]
+    drain()
+    clock.advance(1)
+    main.using(priority=priority).enqueue_many([{"what": "new"}] * 2)
+    drain(with_scheduled=True)
+    assert done.index("parked") == place
+
+
+def test_drain_of_one_queue_is_not_held_up_by_another():
+    main = deploy(lambda what: limited()(what))
+    main.using(queue="other").enqueue_many([{"what": "other"}] * 6)
+    main.enqueue_many([{"what": "own"}] * 2)
+    drain("other")
+    drain("default", with_scheduled=True)
+    assert (done, starts[-1] - starts[0] < 2 * MINUTE) == (["other", "other", "own", "own"], True)
 
 
 def test_resumed_job_makes_many_calls(clock):
@@ -143,11 +153,13 @@ def test_retry_after_holds_back_the_other_callers(clock, delay, pause, attempts)
     def rejected(shop):
         raise RetryAfter(delay)
 
-    deploy(lambda: rejected("north"), kind="programs.rejected").enqueue()
+    first = deploy(lambda: rejected("north"), kind="programs.rejected").enqueue()
     main = deploy(lambda shop: limited("shop", rate_key="shop")(shop, shop))
-    north, _ = main.enqueue("north"), main.enqueue("south")
+    main.enqueue_many([{"shop": "north"}, {"shop": "south"}])
     drain()
-    assert (done, north.refresh().job.ready_at - clock.now()) == (["south"], timedelta(seconds=pause))
+    first.cancel()
+    drain(with_scheduled=True)
+    assert (done, starts[1] - starts[0]) == (["south", "north"], timedelta(seconds=pause))
 
 
 @pytest.mark.parametrize("delay_s", [30, 90])
@@ -235,7 +247,7 @@ def test_job_that_waits_for_a_limit_is_neither_sleeping_nor_retrying(clock):
     assert drain(with_scheduled=True, limit=2).counts == {"retry": 1, "snooze": 1}
     wait_for_index()
     call_command("belay_jobs", "show", handle.id, stdout=output)
-    assert re.search(r"Waiting until .* for rate limit \W?crm", output.getvalue())
+    assert re.search(r"Waiting for rate limit \W?crm", output.getvalue())
     assert "reschedule" not in output.getvalue()
     assert not Job.objects.retrying().exists()
 
@@ -403,21 +415,6 @@ def test_wait_of_one_task_does_not_make_the_failure_of_another_final():
     is_down.clear()
     drain(with_scheduled=True)
     assert handle.refresh().state == "succeeded"
-
-
-@pytest.mark.needs_owner
-def test_rescheduled_job_keeps_its_turn_unless_the_limit_has_changed():
-    main = deploy(lambda: limited("fast", wait_in_place=0)("a"))
-    last = [main.enqueue() for _ in range(8)][-1]
-    drain()
-    due = last.refresh().job.ready_at
-    last.reschedule(timedelta(0))
-    drain()
-    assert last.refresh().job.ready_at == due
-    with override_belay(RATES={"fast": "1/s"}):
-        last.reschedule(timedelta(0))
-        drain()
-    assert last.refresh().job.ready_at < due
 
 
 def test_long_pause_parks_a_job_in_a_transaction():

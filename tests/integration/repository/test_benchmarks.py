@@ -69,6 +69,11 @@ def test_long_jobs(run, storage):
     assert "@step, 2 and 20 steps" in run(f"soak.bench.long_jobs --steps 2 --rounds 1 --storage {storage}")
 
 
+@pytest.mark.parametrize("storage", ["postgres", "journal"])
+def test_step_limit(run, storage):
+    assert "per call: " in run(f"soak.bench.step_limit --jobs 100 --tenants 5 --skip 1 --storage {storage}")
+
+
 def test_admin(run):
     output = run("soak.bench.admin --rows 9000", REPEATS=1, LONG_HISTORY=20, ROLLUP_KINDS=1)
     assert "20 distinct steps, expanded" in output

@@ -57,7 +57,7 @@ from django_belay.engine.durable.history.hidden_state import has_hidden_state
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
-from django_belay.engine.durable.waits.timers import Timer
+from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
 from django_belay.engine.outcomes import delay_after, has_retry_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -400,6 +400,8 @@ class StepCall:
             self._calls.check_stop()
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
+        if isinstance(backoff, Throttled):
+            return partial(LimitTimer, self._attempt, backoff.retry_at, backoff.until)
         return partial(Timer, self._attempt, backoff.until)
 
     def _note_wait(self, until: datetime) -> None:

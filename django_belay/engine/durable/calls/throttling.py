@@ -1,14 +1,17 @@
 """Make each attempt of a ``@step(rate=...)`` call wait for a unit of its limit.
 
-``records.step_limits`` describes the stored state. For example, 1,000 imports start under a limit of 10 a second:
+``records.step_limits`` and ``records.step_lines`` describe the stored state. For example, 1,000 imports start under
+a limit of 10 a second:
 
 1. The first ten calls find room, and cost one round trip each.
 2. The next ones leave a ticket and wait in place. Each later call takes a new ticket, so their jobs alternate.
-3. If the wait is long, or another job needs the slot, the job exchanges its ticket for a *turn* and parks until
-   then. A turn is the time that the limit needs for some calls. It grows with the job's history, which makes
-   replays rarer as they become more expensive, while a job that soon finishes wastes little of the limit.
-4. The resumed job takes a ticket. If it has to park again before its first call, it keeps that ticket's number,
-   and so comes before all later callers when it returns. After that call, it continues as in 2.
+3. If the wait is long, or another job needs the slot, the job parks and joins the limit's line. While anyone is in
+   the line, the other jobs that find no room join it too.
+4. Just before there is room, a supervisor wakes the next jobs and gives them tickets. Each then has a *turn*: it may
+   wait in place for some further calls, unless a job with a higher priority is in the line. A turn grows with the
+   job's history, which makes replays rarer as they become more expensive.
+
+A parked job's ``ready_at`` matters only if nothing wakes it. It then asks again, and keeps its place in the line.
 """
 
 from __future__ import annotations
@@ -23,14 +26,16 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from django_belay.contract.admission import MAX_COUNT
+from django_belay.contract.job import Job
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.stopwatch import Stopwatch
-from django_belay.exceptions import Interrupt
+from django_belay.exceptions import Interrupt, Park, Snooze
+from django_belay.records import step_lines
 from django_belay.records.reserved import FAILED, THROTTLED
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_history import read_value
@@ -41,6 +46,7 @@ from django_belay.records.step_limits import (
     get_ticket_time,
     make_ticket,
 )
+from django_belay.records.step_lines import LEAD, PRIORITY_END, QUEUE_END
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
@@ -49,17 +55,37 @@ if TYPE_CHECKING:
 DEFAULT_WAIT_S = 5.0
 #: A step that waits in place renews its ticket this often. A ticket that misses two renewals expires.
 RENEWAL = timedelta(seconds=1)
-#: A parked job's ticket outlasts its due time by the limit's period, but by no more than this.
-MAX_LATENESS = timedelta(minutes=1)
+#: A parked job that nothing wakes asks again this long after the limit has room. After that it waits much longer,
+#: so that the jobs of a long backlog run no more often than those of a short one.
+FIRST_FALLBACK, LATER_FALLBACK = timedelta(minutes=45), timedelta(days=1)
+#: While nobody is parked, each level of priority up to this many moves a ticket by a minute.
+MAX_PRIORITY = 1_000
 #: A pause is limited to this or the period, in case a header was misread.
 MAX_PAUSE = timedelta(days=1)
 
 
 class Throttled(Interrupt):
-    """Raised inside a call that cannot wait for its rate limit in place."""
+    """Raised inside a call that cannot wait for its rate limit in place.
 
-    def __init__(self, until: datetime) -> None:
-        self.until = until
+    Attributes:
+        until: When the job resumes if it parks and nothing wakes it.
+        retry_at: When the call asks again if other tasks keep the job running.
+    """
+
+    def __init__(self, until: datetime, retry_at: datetime) -> None:
+        self.until, self.retry_at = until, retry_at
+
+
+class _Place(NamedTuple):
+    """What a job needs to join a line when it parks. See ``Throttled`` for the first two fields."""
+
+    until: datetime
+    retry_at: datetime
+    limit: StepLimit
+    name: str
+    units: int
+    ticket: int
+    due_at: datetime
 
 
 @dataclass(eq=False)
@@ -68,19 +94,23 @@ class _Usage:
 
     Attributes:
         calls: The names of the calls, including replayed ones.
-        served: The units taken since the run began or last booked a turn.
-        has_turn: Whether the job booked a turn before taking those.
-        ticket: The ticket that the job kept when it parked.
-        due_at: The time until which an earlier run parked. A job that resumes sooner asks once, and keeps its place.
-        parked_until: The same for this run. Its other tasks do not ask before then.
+        served: The units taken since the run began or last left a call to park.
+        has_turn: Whether the job was woken before taking those.
+        ticket: The ticket for the first call of the turn.
+        since: When the job first parked for its next unit, which gives it its place in the line.
+        until: The fallback that was last recorded for that wait.
+        place: Set when a call is left to park. The job's other tasks do not ask before its ``retry_at``.
+        is_line_empty: Whether no job was in the line when the run last looked.
     """
 
     calls: set[str] = field(default_factory=set)
     served: int = 0
     has_turn: bool = False
     ticket: int | None = None
-    due_at: datetime | None = None
-    parked_until: datetime | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+    place: _Place | None = None
+    is_line_empty: bool = False
     thread_lock: threading.Lock = field(default_factory=threading.Lock)
     task_locks: defaultdict[object, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
 
@@ -89,10 +119,10 @@ class Throttles:
     """The state that the rate-limited calls of one run share.
 
     Attributes:
-        usage: The use of each limit, by its ``booking_name``.
+        usage: The use of each limit, by its ``identity``.
     """
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, job: Job) -> None:
         self.usage: defaultdict[str, _Usage] = defaultdict(_Usage)
         self._all_waits = Stopwatch()
         self._nested_waits: dict[str, Stopwatch] = {}
@@ -100,9 +130,30 @@ class Throttles:
             read_value(step) for step in list(history.steps.values()) if step.name.startswith(THROTTLED)
         ]
         for record in records:
-            if history.steps.keys().isdisjoint((record["call"], FAILED + record["call"])):
-                due_at = from_ms(record["until"])
-                self.usage[record["booking"]] = _Usage(has_turn=True, ticket=record["ticket"], due_at=due_at)
+            # The records of 1.2 have no "since". Its jobs start anew at the time that they booked.
+            if "since" in record and history.steps.keys().isdisjoint(
+                (record["call"], FAILED + record["call"])
+            ):
+                usage = self.usage[record["booking"]] = _Usage()
+                usage.since, usage.until = from_ms(record["since"]), from_ms(record["until"])
+                if job.ready_at and job.ready_at < usage.until:
+                    usage.has_turn, usage.ticket = True, make_ticket(job.id, job.ready_at)
+
+    def join_lines(self, attempt: Attempt, error: BaseException) -> None:
+        """If ``error`` parks the job, join the line of each limit that it waits for. This blocks."""
+        if not isinstance(error, Park | Snooze):
+            return
+        ready_at = error.until if isinstance(error, Snooze) else error.deadline
+        # A call that has lost a race no longer waits.
+        awaited = {ready_at, *(wait.deadline for wait in attempt.parked_on)}
+        for usage in list(self.usage.values()):
+            if ready_at and (place := usage.place) and place.until in awaited:
+                waiter = step_lines.build_waiter(ready_at, attempt.run.job.leased_by, place.units)
+                join = partial(
+                    attempt.services.storage.join_step_line, ticket=place.ticket, due_at=place.due_at
+                )
+                with attempt.run.engine():
+                    attempt.write(join, place.limit, place.name, waiter)
 
     @contextmanager
     def waiting(self, parents: Sequence[str]) -> Iterator[None]:
@@ -132,13 +183,14 @@ class Throttle:
         self._attempt, self._limit, self._call, self._parents = attempt, limit, call, parents
         self._services = attempt.services
         self._max_wait = timedelta(seconds=DEFAULT_WAIT_S if wait_in_place is None else wait_in_place)
-        self._can_wait_a_period = limit.cycle <= self._max_wait
         with attempt.calls.numbering_lock:
-            self._throttles = attempt.throttles = attempt.throttles or Throttles(attempt.calls.history)
-            self._usage = self._throttles.usage[limit.booking_name]
+            attempt.throttles = attempt.throttles or Throttles(attempt.calls.history, attempt.run.job)
+            self._throttles = attempt.throttles
+            self._usage = self._throttles.usage[limit.identity]
             self._usage.calls.add(call)
         # The state of the current attempt.
         self._ticket = 0
+        self._asked_at = self._services.clock.now()
         self._refusal: Refusal | None = None
         self._counted_at: datetime | None = None
         self._moved_at: datetime | None = None
@@ -189,14 +241,22 @@ class Throttle:
             if self._counted_at is not None:
                 self._move_unit(self._counted_at)
                 return None
-            parked_until = self._usage.parked_until
-            if parked_until and parked_until > self._services.clock.now() and not self._must_stay():
-                raise Throttled(parked_until)
+            place = self._usage.place
+            if place and not self._must_stay():
+                if place.retry_at > self._services.clock.now():
+                    raise Throttled(place.until, place.retry_at)
+                # Nothing can wake a job that is still running, so it goes by the time at which it began to wait.
+                self._usage.place, self._usage.has_turn = None, True
+                self._usage.ticket = make_ticket(
+                    self._attempt.run.job.id, self._usage.since or place.retry_at
+                )
             self._refusal = self._attempt.write(self._take_unit)
         return None if self._refusal is None else self._plan_wait(self._refusal)
 
     def _take_unit(self, *, now: datetime) -> Refusal | None:
-        self._ticket = self._ticket or self._usage.ticket or make_ticket(self._attempt.run.job.id, now)
+        if not self._ticket:
+            self._asked_at = now
+            self._ticket = self._usage.ticket or self._make_ticket()
         # drain() skips waits in place, so it never comes back for their tickets.
         lifetime_s = (
             0 if self._services.skips_backoffs else get_ticket_lifetime_s(self._ticket, now + 2 * RENEWAL)
@@ -207,8 +267,14 @@ class Throttle:
         if refusal is None:
             self._counted_at, self._moved_at = now, None
             self._usage.served += 1
-            self._usage.ticket = self._usage.due_at = None
+            self._usage.ticket = self._usage.since = self._usage.until = None
         return refusal
+
+    def _make_ticket(self) -> int:
+        """Return a ticket that goes by priority, unless that could take the unit of a job from the line."""
+        job = self._attempt.run.job
+        minutes = min(max(job.priority, -MAX_PRIORITY), MAX_PRIORITY) if self._usage.is_line_empty else 0
+        return make_ticket(job.id, self._asked_at + timedelta(minutes=minutes))
 
     def _move_unit(self, counted_at: datetime) -> None:
         """Count the unit of a late start from now, so that it does not expire before the service's own count."""
@@ -234,15 +300,48 @@ class Throttle:
         # With many callers, those that have had their turn must be the first to park.
         is_in_turn = usage.has_turn and usage.served < self._count_turn_units()
         max_wait = 2 * self._max_wait if is_in_turn and refusal.ahead else self._max_wait
-        must_stay = self._must_stay()
-        is_long_pause = refusal.paused_until > to_ms(now + max_wait)
-        if is_long_pause or (until - now > max_wait and not must_stay):
+        is_woken = usage.ticket is not None
+        is_early = is_woken and until - now <= LEAD and not self._services.skips_backoffs
+        must_stay = is_early or self._must_stay()
+        is_long_pause = refusal.paused_until > to_ms(now + max_wait) and not is_early
+        is_long = until - now > max_wait or now - self._asked_at > 2 * self._max_wait
+        if is_long_pause or (is_long and not must_stay):
             self._park()
         if self._services.skips_backoffs:
             self._is_exempt = True
             return None
+        if not (is_woken or must_stay):
+            if self._must_give_way(is_in_turn):
+                self._park()
+            if (ticket := self._make_ticket()) != self._ticket:
+                with self._attempt.run.engine():
+                    self._add(self._limit.ticket_bucket, self._ticket, -MAX_COUNT)
+                self._ticket = ticket
+                return None
         hold = Hold(can_park=not must_stay, served=usage.served, since=get_ticket_time(self._ticket))
         return StepWait(self._attempt, min(until, now + RENEWAL), hold)
+
+    def _must_give_way(self, is_in_turn: bool) -> bool:
+        """Return whether a job in the line comes before this one. This blocks."""
+        with self._attempt.run.engine():
+            first = self._attempt.steps.retry(partial(self._services.storage.list_first_waiters, self._limit))
+        lane = self._get_lane()
+        self._usage.is_line_empty = not first
+        for name in first:
+            if name[:QUEUE_END] == lane[:QUEUE_END]:
+                comes_first = name[:PRIORITY_END] < lane[:PRIORITY_END]
+            else:
+                comes_first = self._usage.served >= self._limit.allowed
+            if comes_first or not is_in_turn:
+                return True
+        return False
+
+    def _get_lane(self) -> str:
+        job = self._attempt.run.job
+        limits = self._services.queues.get_limits(job.queue)
+        partition = limits.partition if limits.fair else None
+        tenant = partition.get_key(getattr(job, partition.column)) if partition else ""
+        return step_lines.get_lane(self._limit.key_hash, job.queue, job.priority, tenant)
 
     def _must_stay(self) -> bool:
         """Return whether parking would repeat work, which might use up the limit again in every run."""
@@ -253,65 +352,45 @@ class Throttle:
         """Return the length of a turn. A job that cannot wait a whole period in place can use only one's units."""
         calls = len(self._usage.calls)
         units = min(calls, math.isqrt(4 * calls))
-        return units if self._can_wait_a_period else min(units, self._limit.allowed)
+        return units if self._limit.cycle <= self._max_wait else min(units, self._limit.allowed)
 
     def _park(self) -> NoReturn:
-        """Secure the job's place, and leave the call until it is due. This blocks."""
+        """Leave the call. The job joins the line once its other tasks have stopped. This blocks."""
         assert self._refusal is not None
-        usage, now = self._usage, self._services.clock.now()
+        usage, limit, now = self._usage, self._limit, self._services.clock.now()
+        since = usage.since = usage.since or self._asked_at
+        room_at = self._refusal.without_tickets().find_room(limit, 1, now)
+        retry_at = max(room_at, now + RENEWAL)
         with self._attempt.run.engine():
-            if usage.due_at and usage.due_at > now:
-                until = usage.due_at
-                self._leave_ticket(until)
-            else:
-                until = self._find_new_place(self._refusal)
-                self._record_place(until)
-            usage.parked_until = until
-        raise Throttled(until)
+            if usage.until is None or usage.until <= retry_at:
+                usage.until = from_ms(to_ms(self._find_fallback(self._refusal, now - since, retry_at)))
+                self._record_place(since, usage.until)
+        # A job that comes from a sleep or a signal may make only one call before its next wait.
+        units = self._count_turn_units() if usage.served or usage.has_turn else 1
+        name = step_lines.get_waiter_name(self._get_lane(), since, self._attempt.run.job.id)
+        usage.place = _Place(usage.until, retry_at, limit, name, units, self._ticket, room_at - LEAD)
+        usage.has_turn, usage.served, usage.ticket = False, 0, None
+        raise Throttled(usage.until, retry_at)
 
-    @property
-    def _reserves_unit(self) -> bool:
-        """Whether the parked job's ticket stays stored. That is a last resort, as a late job leaves its unit idle."""
-        return self._usage.ticket is not None and not self._can_wait_a_period
+    def _find_fallback(self, refusal: Refusal, waited: timedelta, retry_at: datetime) -> datetime:
+        if not self._attempt.steps.retry(self._services.storage.has_step_lines):
+            return max(retry_at, refusal.find_room(self._limit, 1, self._services.clock.now()))
+        return retry_at + (FIRST_FALLBACK if waited < FIRST_FALLBACK else LATER_FALLBACK)
 
-    def _find_new_place(self, refusal: Refusal) -> datetime:
-        if self._usage.has_turn and not self._usage.served:
-            self._usage.ticket = self._ticket
-        if not self._reserves_unit:
-            return self._book_turn(self._ticket, refusal)
-        until = refusal.find_room(self._limit, 1, self._services.clock.now())
-        self._leave_ticket(until)
-        return until
-
-    def _leave_ticket(self, until: datetime) -> None:
-        """Make the stored ticket last until the job has resumed, or else expire now."""
-        extension = until - self._services.clock.now() + min(self._limit.cycle, MAX_LATENESS)
-        seconds = int(extension.total_seconds()) if self._reserves_unit else -MAX_COUNT
-        self._add(self._limit.ticket_bucket, self._ticket, seconds)
-
-    def _record_place(self, until: datetime) -> None:
+    def _record_place(self, since: datetime, until: datetime) -> None:
         steps, number = self._attempt.steps, 1
         while f"{THROTTLED}{self._call}:{number}" in steps.history.steps:
             number += 1
+        # A worker of 1.2 reads all but "since", and books a new turn because it does not know the booking.
         place = {
             "rate": self._limit.name,
-            "booking": self._limit.booking_name,
+            "booking": self._limit.identity,
             "call": self._call,
-            "ticket": self._usage.ticket,
+            "ticket": None,
+            "since": to_ms(since),
             "until": to_ms(until),
         }
         steps.record(f"{THROTTLED}{self._call}:{number}", place)
-
-    def _book_turn(self, ticket: int, refusal: Refusal) -> datetime:
-        limit, usage = self._limit, self._usage
-        # A job that comes from a sleep or a signal may make only one call before its next wait.
-        units = self._count_turn_units() if usage.served or usage.has_turn else 1
-        earliest = refusal.find_room(limit, min(units, limit.allowed), self._services.clock.now())
-        book = partial(
-            self._services.storage.book_turn, earliest=earliest, length=limit.cycle * units / limit.allowed
-        )
-        usage.has_turn, usage.served = True, 0
-        return self._attempt.write(book, limit, ticket, self._attempt.run.job.id)
 
     def _add(self, bucket: str, window: int, amount: int) -> None:
         self._attempt.write(self._services.storage.debit_counters, [(bucket, window, amount)])

@@ -39,6 +39,16 @@ class Timer(Wait[None]):
         return None
 
 
+class LimitTimer(Timer):
+    """A task's wait for a step's rate limit. It ends at ``until`` only while the job runs."""
+
+    must_park = True
+
+    def __init__(self, attempt: Attempt, until: datetime, deadline: datetime) -> None:
+        super().__init__(attempt, until)
+        self.deadline = deadline
+
+
 class Sleep(Timer):
     """One ``ctx.sleep()`` call."""
 

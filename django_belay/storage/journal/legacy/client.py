@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -98,20 +98,37 @@ class OlderOwnerFallbacks(JournalOperations):
             _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
             return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
 
-    def book_turn(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime:
+    def has_step_lines(self) -> bool:
         try:
-            return super().book_turn(limit, ticket, job_id, earliest=earliest, length=length, now=now)
+            return super().has_step_lines()
         except UnknownOperation:
-            return earliest
+            return False
+
+    def join_step_line(
+        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, due_at: datetime, now: datetime
+    ) -> None:
+        with suppress(UnknownOperation):  # The job has parked only until the limit has room.
+            super().join_step_line(limit, name, waiter, ticket=ticket, due_at=due_at, now=now)
+
+    def list_first_waiters(self, limit: StepLimit) -> list[str]:
+        try:
+            return super().list_first_waiters(limit)
+        except UnknownOperation:
+            return []
+
+    def list_step_lines(self, quotas: Mapping[str, str], *, due_at: datetime | None) -> list[tuple[str, str]]:
+        try:
+            return super().list_step_lines(quotas, due_at=due_at)
+        except UnknownOperation:
+            return []
+
+    def wake_step_waiters(
+        self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
+    ) -> datetime | None:
+        try:
+            return super().wake_step_waiters(limit, skipped=skipped, lead=lead, now=now)
+        except UnknownOperation:
+            return None
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         results = call_released_operations(self, action, job_ids, now)

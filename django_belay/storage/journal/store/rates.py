@@ -52,12 +52,11 @@ class RateOperations(Operations):
     ) -> Refusal | None:
         refusal = read_refusal(limit, txn.memory.read_counts, ticket, now)
         if not refusal.count_room(limit):
-            row = {"bucket": limit.ticket_bucket, "window_start": ticket, "count": lifetime_s}
-            txn.put("rate", rate_key(limit.ticket_bucket, ticket), row)
+            put_ticket(txn, limit, ticket, lifetime_s)
             return refusal
         for bucket, current_slice in limit.list_slices(now):
             add_to_counter(txn, bucket, current_slice, 1)
-        _delete_ticket(txn, limit, ticket)
+        delete_ticket(txn, limit, ticket)
         return None
 
     @write(repeatable=True)
@@ -68,6 +67,7 @@ class RateOperations(Operations):
         refusal = self.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
         return list(refusal.parts) if isinstance(refusal, JointRefusal) else [refusal] if refusal else []
 
+    @write(repeatable=True)
     @atomic("debit_rate")
     def book_turn(
         self,
@@ -80,17 +80,24 @@ class RateOperations(Operations):
         length: timedelta,
         now: datetime,
     ) -> datetime:
-        _delete_ticket(txn, limit, ticket)
+        """Exchange a ticket for a turn after all that are booked. Only the workers of 1.2 call this."""
+        delete_ticket(txn, limit, ticket)
+        name = f"{limit.identity}:{limit.quota}"
         start = to_datetime(floor_ms(earliest))
-        last = txn.table_row("signals", transitions.signal_key(BOOKING_SCOPE, limit.booking_name))
+        last = txn.table_row("signals", transitions.signal_key(BOOKING_SCOPE, name))
         if last and last["payload"]["job"] in txn.indexes.open:
             start = max(start, to_datetime(int(last["payload"]["until"])))
         booking = {"job": job_id, "until": floor_ms(start + length)}
-        transitions.write_signal(txn, BOOKING_SCOPE, limit.booking_name, booking)
+        transitions.write_signal(txn, BOOKING_SCOPE, name, booking)
         return start
 
 
-def _delete_ticket(txn: Transaction, limit: StepLimit, ticket: int) -> None:
+def put_ticket(txn: Transaction, limit: StepLimit, ticket: int, lifetime_s: int) -> None:
+    row = {"bucket": limit.ticket_bucket, "window_start": ticket, "count": lifetime_s}
+    txn.put("rate", rate_key(limit.ticket_bucket, ticket), row)
+
+
+def delete_ticket(txn: Transaction, limit: StepLimit, ticket: int) -> None:
     key = rate_key(limit.ticket_bucket, ticket)
     if txn.table_row("rate", key):
         txn.drop("rate", key)

@@ -38,6 +38,7 @@ from .restored import list_marked
 from .retention import prune_jobs, prune_on_startup
 from .runtime import RuntimeOperations
 from .stats import collect_stats
+from .step_lines import StepLineOperations
 from .timestamps import floor_ms
 from .transaction import Transaction
 
@@ -52,6 +53,7 @@ class JournalOperations(
     ControlOperations,
     InsertOperations,
     RateOperations,
+    StepLineOperations,
     RuntimeOperations,
     MessageOperations,
     OutboxOperations,
