@@ -176,7 +176,7 @@ def _decorate(
         undo=undo,
         undo_unfinished=undo_unfinished,
         no_effect_on=check_errors(f"{where}: no_effect_on", no_effect_on),
-        is_known=known_steps.is_startup(),
+        is_defined_at_startup=known_steps.is_startup(),
     )
     check_undo(definition, where=where)
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.

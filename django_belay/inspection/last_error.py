@@ -79,16 +79,3 @@ class ErrorSummary(ColumnFunc):
         "json_extract(%(expressions)s, '$[#-1].type', '$[#-1].error', '$[#-1].location', '$[#-1].at', "
         "'$[#-1].dismissed', '$[0].type', '$[0].at')"
     )
-
-
-class HasGaps(ColumnFunc):
-    """Whether a job ID has a ``$gaps`` record. As a filter, it makes a query read only those jobs."""
-
-    postgresql = (
-        "%(expressions)s = ANY(ARRAY(SELECT g.name::bigint FROM belay_signals AS g "
-        "WHERE g.scope = '$gaps' AND g.name ~ '^[0-9]{1,18}$'))"
-    )
-    sqlite = (
-        "%(expressions)s IN (SELECT CAST(g.name AS integer) FROM belay_signals AS g WHERE g.scope = '$gaps')"
-    )
-    output_field = BooleanField()

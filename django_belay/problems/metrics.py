@@ -20,8 +20,8 @@ from django_belay.engine.worker.slots import share_slots
 from django_belay.failures import count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
-from django_belay.problems.gaps import KindGaps, find_gaps
 from django_belay.problems.mismatches import MismatchGroup, find_mismatch_groups
+from django_belay.problems.missed_undos import KindMissedUndos, find_missed_undos
 from django_belay.problems.rates import read_units_spent
 from django_belay.problems.step_rates import RateUsage, read_usage
 from django_belay.problems.unknown_kinds import count_unknown_kinds
@@ -106,7 +106,7 @@ class Metrics:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
-        gaps: The aborted jobs whose compensations may have missed some work.
+        missed_undos: The aborted jobs whose compensations may have missed some work.
         mismatches: The groups of jobs that a mismatch has frozen.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
         step_rates: The state of each limit in ``RATES``.
@@ -123,7 +123,7 @@ class Metrics:
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
-    gaps: Sequence[KindGaps] = ()
+    missed_undos: Sequence[KindMissedUndos] = ()
     mismatches: Sequence[MismatchGroup] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
     step_rates: Sequence[RateUsage] = ()
@@ -153,7 +153,7 @@ def read_metrics() -> Metrics:
         mismatches=find_mismatch_groups(),
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
-        gaps=find_gaps(),
+        missed_undos=find_missed_undos(),
         step_rates=read_usage(now),
     )
 

@@ -24,7 +24,7 @@ from django_belay.problems.base import format_name as _name
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.mismatches import describe_group
 from django_belay.problems.rates import is_exhausted
-from django_belay.records.reserved import GAPS_SCOPE
+from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 from django_belay.records.step_history import split_report
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
@@ -61,7 +61,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _mismatched,
         _failing,
         _diverged,
-        _gaps,
+        _missed_undos,
         _unknown_kinds,
         _queues,
         _rate_backlogs,
@@ -188,14 +188,16 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, last_failure)
 
 
-def _gaps(metrics: Metrics) -> Iterator[Problem]:
-    for item in metrics.gaps:
+def _missed_undos(metrics: Metrics) -> Iterator[Problem]:
+    for item in metrics.missed_undos:
         for job_id, state, stored in item.listed:
             text = _(
                 "Job %(id)s (%(kind)s) needs attention. %(detail)s To end this warning, run: %(command)s"
             )
             # Only a failed job can be dismissed.
-            command = "belay_jobs dismiss" if state == "failed" else f"belay_signal clear '{GAPS_SCOPE}'"
+            command = (
+                "belay_jobs dismiss" if state == "failed" else f"belay_signal clear '{MISSED_UNDOS_SCOPE}'"
+            )
             message = text % {
                 "id": job_id,
                 "kind": _name(item.kind),

@@ -34,7 +34,15 @@ class Message(NamedTuple):
 
     @property
     def content(self) -> tuple[str, ...]:
-        return self.level, self.logger, self.step, self.text
+        return *self.source, self.text
+
+    @property
+    def source(self) -> tuple[str, ...]:
+        return self.level, self.logger, self.step
+
+    @property
+    def stored(self) -> tuple[str | bool, ...]:
+        return *self.content, self.is_replayed
 
 
 class Line(NamedTuple):
@@ -67,7 +75,7 @@ class Tail(NamedTuple):
         return cls(tuple(lines), payload.get("truncated") is True)
 
     def encode(self) -> JSON:
-        lines = [[line.at.isoformat(), line.attempt, *line.message[:5]] for line in self.lines]
+        lines = [[line.at.isoformat(), line.attempt, *line.message.stored] for line in self.lines]
         return {"lines": lines, "truncated": self.is_truncated}
 
     @property
@@ -87,15 +95,13 @@ class Tail(NamedTuple):
         from the top, so a line outside steps is new only once the run has logged it more often than earlier ones.
         """
         known = {line.message.content for line in self.lines}
-        sources = {content[:-1] for content in known}
+        sources = {line.message.source for line in self.lines}
         counts = Counter((line.attempt, line.message.content) for line in self.lines if not line.message.step)
         for line in later.lines:
             message = line.message
             counts[line.attempt, message.content] -= 1
             if message.is_replayed:
-                is_known = (
-                    message.content[:-1] in sources if message.is_formatted else message.content in known
-                )
+                is_known = message.source in sources if message.is_formatted else message.content in known
                 is_repeat = self.is_truncated or is_known
             else:
                 is_repeat = counts[line.attempt, message.content] >= 0 and not later.is_truncated

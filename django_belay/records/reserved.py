@@ -166,7 +166,9 @@ IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a sign
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
 DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
-GAPS_SCOPE = _scope("$gaps", "The work that the compensations of an aborted job may have missed.")
+MISSED_UNDOS_SCOPE = _scope(
+    "$missed_undos", "The work that the compensations of an aborted job may have missed."
+)
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
 SWEEP_SCOPE = _scope("$sweep", "Where the next sweep resumes, on PostgreSQL.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")

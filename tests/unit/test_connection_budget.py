@@ -43,5 +43,5 @@ def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch)
     budget, kept = Budget("default", shares=2, configured=None, pool_size=None, logs=False), []
     for now in (0, 4, 8, 12, 16, 30):  # noqa: B007 - the clock reads it
         with budget.reserve(1, make_run(), 0):
-            kept.append(budget.count_kept_free())
+            kept.append(budget.count_reserved_for_others())
     assert kept == [8, 8, 8, 8, 2, 8]

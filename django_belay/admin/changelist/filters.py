@@ -22,7 +22,6 @@ from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import parse_digits
-from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.contract.state import INCOMPLETE
 from django_belay.failures import error_condition
 from django_belay.models import Cron, JobState, retrying_condition
@@ -119,7 +118,7 @@ class StateFilter(ChoiceFilter):
             return ready.filter(~retrying_condition(), ready_at__gt=conf.clock().now())
         if value == "mismatched":
             paused = jobs.filter_groups(Q(state="paused"), lambda group: group.state == "paused")
-            return paused.filter(await_scope__startswith=MISMATCH_SCOPE)
+            return paused.mismatched()
         if value == "unresolved":
             return jobs.filter_unresolved()
         if value in ("retrying", "failing"):

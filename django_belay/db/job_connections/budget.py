@@ -21,10 +21,10 @@ WORKER_SHARE = 0.5
 HIGH_WATER = 0.8
 #: A process may hold this many above ``HIGH_WATER``, so that it makes progress on a busy server.
 MINIMUM = 2
-#: Only its first connection may be one of the server's last.
+#: A process that already has a connection leaves this many of the server's connections free.
 LAST_CONNECTIONS = 2
-#: When isolated jobs begin to run, threads leave up to this many more for ``STARTING_S``.
-MAX_EXPECTED = 6
+#: When isolated jobs begin to run, threads leave this many more for ``STARTING_S``, with one share or several.
+MIN_EXPECTED, MAX_EXPECTED = 2, 6
 STARTING_S = 15.0
 #: An unused connection is closed after this long, also in the process of an isolated job.
 IDLE_S = 5.0
@@ -92,18 +92,19 @@ class Budget:
             reason,
         )
 
-    def count_kept_free(self) -> int:
+    def count_reserved_for_others(self) -> int:
         """Return how many of the server's connections must stay free if jobs hold more than one.
 
         Isolated jobs connect some time after they are admitted. When they begin to run here, every other process
         of this worker and of a second one may be about to connect for one of them and for a thread.
         """
         is_starting = time.monotonic() - self._starting_at < STARTING_S
-        return LAST_CONNECTIONS + (min(2 * (2 * self._shares - 1), MAX_EXPECTED) if is_starting else 0)
+        expected = MIN_EXPECTED if self._shares == 1 else MAX_EXPECTED
+        return LAST_CONNECTIONS + (expected if is_starting else 0)
 
     def is_exempt(self, opened: int, free: float) -> bool:
         """Return whether jobs may exceed ``HIGH_WATER`` with ``opened`` connections, which leave ``free``."""
-        allowed = MINIMUM if free >= self.count_kept_free() else 1
+        allowed = MINIMUM if free >= self.count_reserved_for_others() else 1
         return min(self.in_use, opened) <= allowed or bool(self._configured)
 
     def has_waiters(self) -> bool:

@@ -14,14 +14,9 @@ import math
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager
-from typing import Any
-
-import psycopg
 
 from django_belay.db.job_connections.budget import LAST_CONNECTIONS, MINIMUM, WORKER_SHARE, find_room
-from django_belay.db.job_connections.pool import Pool
+from django_belay.db.job_connections.pool import Lend, Pool
 from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
@@ -41,18 +36,14 @@ STARTING_SPARE = 8
 
 _CHECK_S = 0.2
 
-Connect = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
-
 
 class Headroom:
-    """Admits isolated jobs in order. It counts in a thread, on the connection that ``connect`` lends it."""
+    """Admits isolated jobs in order. It counts in a thread, on the connection that ``lend`` provides."""
 
-    def __init__(
-        self, pool: Pool, reports: Reports, connect: Connect, *, processes: int, is_first: bool
-    ) -> None:
+    def __init__(self, pool: Pool, reports: Reports, lend: Lend, *, processes: int, is_first: bool) -> None:
         self._is_first = is_first
         self._pool = pool
-        self._connect = connect
+        self._lend = lend
         self._reports = reports
         self._processes = processes
         self._changed = threading.Condition()
@@ -155,7 +146,7 @@ class Headroom:
 
     def _count(self) -> list[Limit]:
         """Renew the pool's count and return it, and forget the connections that have closed."""
-        with self._connect() as connection:
+        with self._lend() as connection:
             if self._pool.is_direct is None and is_pooled(connection):
                 return []
             self._owners.update(self._reports.read())

@@ -188,7 +188,7 @@ class Pool:
         """Count the server's connections, using any that connects as this pool's do."""
         limits = read_limits(connection)
         free = min((capacity - used for capacity, used in limits), default=math.inf)
-        self._room = min(find_room(limits), free - self.budget.count_kept_free())
+        self._room = min(find_room(limits), free - self.budget.count_reserved_for_others())
         self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
         self._left_by_others = self._count_own() + free
         return limits

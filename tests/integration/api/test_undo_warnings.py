@@ -10,7 +10,7 @@ from django.core.management import call_command
 
 from django_belay import client, current_step, step
 from django_belay.exceptions import LeaseLost
-from django_belay.problems import find_problems, gaps
+from django_belay.problems import find_problems, missed_undos
 from django_belay.testing import drain
 from tests.admin.helpers import act
 from tests.integration.api import programs
@@ -93,7 +93,7 @@ def test_warning_of_a_cancelled_job_names_a_command_that_ends_it():
 
 
 def test_many_jobs_are_counted(monkeypatch):
-    monkeypatch.setattr(gaps, "MAX_LISTED", 1)
+    monkeypatch.setattr(missed_undos, "MAX_LISTED", 1)
     first, second, _ = fail_jobs(3)
     assert list_warned() == [str(first.id), "more"]
     assert "2 more programs.main jobs need attention" in reported()

@@ -260,7 +260,7 @@ class Calls:
         else:
             path_checks.check_return(self, self._run.job)
         self.cleanup.wake_forks()
-        self.cleanup.end_gaps()
+        self.cleanup.end_missed_undos()
 
     def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
         path_checks.check_transaction(self)  # That of a middleware is still open.

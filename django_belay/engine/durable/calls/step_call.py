@@ -81,7 +81,7 @@ class StepDefinition:
     Attributes:
         retries: The options that it shares with jobs.
         given: The names of those that the decorator sets, which override ``STEP_DEFAULTS``.
-        is_known: Whether it was defined outside any job, so that other workers have it too.
+        is_defined_at_startup: Whether it was defined outside any job, so that other workers have it too.
     """
 
     function: Callable[..., Any]
@@ -96,7 +96,7 @@ class StepDefinition:
     undo: Callable[..., Any] | None = None
     undo_unfinished: bool = False
     no_effect_on: tuple[type[Exception], ...] = ()
-    is_known: bool = True
+    is_defined_at_startup: bool = True
 
     @cached_property
     def codec(self) -> TypeCodec:
@@ -556,7 +556,7 @@ class StepCall:
         earlier = history.gaps.find_rolled_back(self._name, position)
         if earlier and earlier != self._name:
             self._raise_mismatch(f"an earlier run called {earlier!r} at this point")
-        later = history.gaps.find_overtaker(position)
+        later = history.gaps.find_later_call(position)
         deadline = time.monotonic() + TASK_DELAY_S
         while later and later.call in history.unreached[later.position]:
             # Code that is waiting for this step cannot make the later call.

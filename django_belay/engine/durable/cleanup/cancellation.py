@@ -58,7 +58,7 @@ from django_belay.engine.durable.cleanup.cleanup_code import (
     has_compensations,
     is_unwinding,
 )
-from django_belay.engine.durable.cleanup.gap_reports import replace_gaps
+from django_belay.engine.durable.cleanup.missed_undos import replace_missed_undos
 from django_belay.engine.durable.cleanup.progress import find_last_outcome, find_stop
 from django_belay.engine.durable.concurrency.tasks import find_owners, find_sequence
 from django_belay.engine.durable.history.steps import Steps
@@ -329,14 +329,16 @@ class Cleanup:
                 signal = partial(services.storage.put_signal, job_scope(job.id), STOPPED, None)
                 self._steps.retry(lambda: signal(now=services.clock.now()))
 
-    def end_gaps(self) -> None:
+    def end_missed_undos(self) -> None:
         """If the job has returned after it was aborted and retried, remove the warnings of that abort. This blocks."""
         job, services = self._run.job, self._services
         if not job.errors or self._steps.is_read_only or not self._steps.has_history:
             return
         if any(map(is_abort_step, self._steps.names())):
             with self._run.uninterrupted():
-                self._steps.retry(lambda: replace_gaps(services.storage, job, [], services.clock.now()))
+                self._steps.retry(
+                    lambda: replace_missed_undos(services.storage, job, [], services.clock.now())
+                )
 
     def note_refusal(self, sequence: CallSequence) -> None:
         """Note a durable call that was refused because the job is suspending.

@@ -25,7 +25,7 @@ def is_startup() -> bool:
 
 
 def register(function: Callable[..., Any], definition: StepDefinition) -> None:
-    if definition.is_known:
+    if definition.is_defined_at_startup:
         _definitions[function] = definition
     else:
         _late.add(function)

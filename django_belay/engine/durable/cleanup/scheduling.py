@@ -10,12 +10,12 @@ from datetime import datetime
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, NewJob, Step
 from django_belay.contract.names import job_scope
-from django_belay.engine.durable.cleanup.gap_reports import replace_gaps
+from django_belay.engine.durable.cleanup.missed_undos import replace_missed_undos
 from django_belay.engine.durable.cleanup.ownership import take_compensations
 from django_belay.exceptions import JobNotFound
 from django_belay.records.cleanup import NEEDED, REPLACED, STARTED, Cancellation, build_cleanup_job
-from django_belay.records.compensation_gaps import describe_gaps
 from django_belay.records.compensations import DECLARED, list_compensations
+from django_belay.records.missed_undos import describe_missed_undos
 from django_belay.records.reserved import STOPPED
 from django_belay.records.step_history import read_value
 from django_belay.storage.base import NewStep, Storage
@@ -47,7 +47,7 @@ def enqueue_cleanups(
         ensure(row, abort.handled_step, has_work=STARTED in records or not is_replaced)
     if DECLARED in records:
         if abort.abort_step not in records:
-            replace_gaps(storage, job, describe_gaps(job, steps), now)
+            replace_missed_undos(storage, job, describe_missed_undos(job, steps), now)
         if is_replaced:  # It cannot be retried, so its fork need not wait for a cleanup job to take over.
             calls = take_compensations(storage, job.id, now)
             storage.put_signal(job_scope(job.id), STOPPED, None, now=now)

@@ -71,7 +71,7 @@ def declare(
     undo, steps = definition.undo, attempt.steps
     if undo is None or attempt.run.job.kind.startswith(CLEANUP):  # Nothing undoes a cleanup.
         return None
-    if not definition.is_known:
+    if not definition.is_defined_at_startup:
         raise ConfigurationError(
             f"Step {definition.name!r} has an undo, but was defined while a job was running, so another worker may "
             f"not find it. Define it at the top level of {definition.function.__module__}, and import that module at "
@@ -118,7 +118,7 @@ def declare(
 def note_error(
     attempt: Attempt, definition: StepDefinition, header: Header, declaration: Step, error: Exception
 ) -> None:
-    """If an error is in ``no_effect_on``, lift the declaration that covers only its attempt. This blocks."""
+    """If an error is in ``no_effect_on``, mark its attempt's declaration as having no effect. This blocks."""
     if not _is_only(error, definition.no_effect_on):
         return
     inner = attempt.steps.history.nested_in(header.call)
@@ -136,7 +136,7 @@ def _is_only(error: Exception, classes: tuple[type[Exception], ...]) -> bool:
 
 
 def _had_no_effect(declaration: Step, definition: StepDefinition) -> bool:
-    """Return whether a declaration was lifted. That of an atomic step is stored in the same way from the start."""
+    """Return whether a declaration is marked as having no effect. An atomic step's is stored that way at once."""
     return read_value(declaration).get("unfinished") == Unfinished.IGNORE and not definition.atomic
 
 

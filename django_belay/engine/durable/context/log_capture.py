@@ -60,7 +60,7 @@ class JobLogHandler(logging.NullHandler):
 HANDLER: Final = JobLogHandler()
 
 
-class _Witness(logging.Filter):
+class _RecordingFilter(logging.Filter):
     """The last filter of a project's handler. It notes what the others let through, so that they need not run twice."""
 
     def __init__(self, handler: logging.Handler) -> None:
@@ -85,9 +85,9 @@ def install() -> None:
         if handlers != logger.handlers:
             logger.handlers = handlers  # Another thread may be iterating over the old list.
         for handler in filter(_is_output, others):
-            if not (handler.filters and isinstance(handler.filters[-1], _Witness)):
-                filters = [one for one in handler.filters if not isinstance(one, _Witness)]
-                handler.filters = [*filters, _Witness(handler)]
+            if not (handler.filters and isinstance(handler.filters[-1], _RecordingFilter)):
+                filters = [one for one in handler.filters if not isinstance(one, _RecordingFilter)]
+                handler.filters = [*filters, _RecordingFilter(handler)]
 
 
 def is_capturing() -> bool:

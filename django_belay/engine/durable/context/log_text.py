@@ -47,7 +47,7 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
     """
     try:
         original = _list_parts(record)
-        for handler, filtered in _follow_queues(delivered or _rehearse(record, handlers)):
+        for handler, filtered in _follow_queues(delivered or _apply_filters(record, handlers)):
             parts = original if filtered is record else _list_parts(filtered)
             output = handler.format(copy.copy(filtered))
             if not all(part in output for part in parts):
@@ -61,7 +61,7 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
         return Text(mask_and_truncate(text, max_bytes=MAX_MESSAGE_BYTES))
 
 
-def _rehearse(record: logging.LogRecord, handlers: Sequence[logging.Handler]) -> list[Delivery]:
+def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler]) -> list[Delivery]:
     """Apply the filters of the handlers that would write the record if it were at least a warning.
 
     If they all reject it, they all count, because ``RequireDebugTrue`` would otherwise empty the log. Handlers that
@@ -88,7 +88,7 @@ def _follow_queues(deliveries: list[Delivery]) -> Iterator[Delivery]:
     for handler, record in deliveries:
         listener = getattr(handler, "listener", None)
         if isinstance(listener, QueueListener):
-            yield from _rehearse(record, listener.handlers)
+            yield from _apply_filters(record, listener.handlers)
         yield handler, record
 
 

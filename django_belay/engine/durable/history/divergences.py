@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from datetime import datetime
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
@@ -77,22 +76,16 @@ class Divergences:
         """Store and log those that no earlier run of the job has reported. This blocks."""
         if not self.has_unsaved:
             return
-        found, run = list(self._reports), self._run
+        found, job, storage = list(self._reports), self._run.job, self._services.storage
         with self._services.gate, self._save_lock:
-            save_divergences(
-                self._services.storage, run.job, run.definition.kind, found, self._services.clock.now()
-            )
+            stored, now = read_reports(storage, job.id), self._services.clock.now()
+            new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
+            if new:
+                latest = {"job": job.id, "text": (stored + new)[0]}
+                storage.write_signal(DIVERGED_SCOPE, self._run.definition.kind, latest, now=now)
+                storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
+            log_reports(job, new)
         self._saved = len(found)
-
-
-def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str], now: datetime) -> None:
-    """Store and log the divergences of a job that it does not have yet. Start any other report with ``WARNING``."""
-    stored = read_reports(storage, job.id)
-    new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
-    if new:
-        storage.write_signal(DIVERGED_SCOPE, kind, {"job": job.id, "text": (stored + new)[0]}, now=now)
-        storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
-    log_reports(job, new)
 
 
 def log_reports(job: Job, reports: Sequence[str]) -> None:

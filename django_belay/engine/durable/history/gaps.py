@@ -34,7 +34,7 @@ class Gaps:
             for number in range(start, end)
         }
 
-    def find_overtaker(self, position: str) -> Header | None:
+    def find_later_call(self, position: str) -> Header | None:
         """Return the last recorded call that an earlier run made before it started the one at this position."""
         return self._overtakers.get(position)
 

@@ -23,7 +23,7 @@ from django_belay.records.compensations import (
 from django_belay.records.step_history import WARNING, find_marked_step, read_value
 
 
-def describe_gaps(job: Job, steps: Sequence[Step]) -> list[str]:
+def describe_missed_undos(job: Job, steps: Sequence[Step]) -> list[str]:
     warnings = [WARNING + text for text in (*_describe_undos(steps), *_describe_budget_stop(job, steps))]
     return list(dict.fromkeys([*warnings, *_describe_rollbacks(steps)]))
 

@@ -1,0 +1,69 @@
+"""Report each aborted job whose compensations may have missed some of its work."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from django.db.models import BooleanField
+
+from django_belay.failures import stored_jobs
+from django_belay.inspection.last_error import ColumnFunc, LastError
+from django_belay.models import Signal
+from django_belay.records.reserved import MISSED_UNDOS_SCOPE
+from django_belay.records.step_history import read_divergences
+
+#: The number of jobs to read, and the number of each kind that get a problem of their own.
+MAX_EXAMINED: Final = 5_000
+MAX_LISTED: Final = 10
+
+
+class HasMissedUndos(ColumnFunc):
+    """Whether a job ID names a signal in a scope. As a filter, it makes a query read only those jobs."""
+
+    postgresql = (
+        "%(expressions)s = ANY(ARRAY(SELECT g.name::bigint FROM belay_signals AS g "
+        "WHERE g.scope = '%(scope)s' AND g.name ~ '^[0-9]{1,18}$'))"
+    )
+    sqlite = "%(expressions)s IN (SELECT CAST(g.name AS integer) FROM belay_signals AS g WHERE g.scope = '%(scope)s')"
+    output_field = BooleanField()
+
+
+class MissedUndo(NamedTuple):
+    job_id: int
+    state: str
+    text: str
+
+
+class KindMissedUndos(NamedTuple):
+    """The missed undos of a kind's oldest jobs, and the number of its other jobs that have one."""
+
+    kind: str
+    listed: Sequence[MissedUndo]
+    others: int
+    has_more: bool
+
+
+def find_missed_undos() -> list[KindMissedUndos]:
+    """Return the missed undos of the jobs that have neither succeeded since nor been dismissed."""
+    jobs = stored_jobs().filter(HasMissedUndos("pk", scope=MISSED_UNDOS_SCOPE)).exclude(state="succeeded")
+    jobs = jobs.alias(dismissed=LastError("errors", part="dismissed")).filter(dismissed="")
+    rows = list(jobs.order_by("pk").values_list("kind", "pk", "state")[:MAX_EXAMINED])
+    kinds: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+    for kind, job_id, state in rows:
+        kinds[kind].append((job_id, state))
+    names = [str(job_id) for found in kinds.values() for job_id, _ in found[:MAX_LISTED]]
+    signals = Signal.objects.using(jobs.db).filter(scope=MISSED_UNDOS_SCOPE, name__in=names)
+    texts = {name: read_divergences(payload) for name, payload in signals.values_list("name", "payload")}
+    has_more = len(rows) == MAX_EXAMINED
+    return [
+        KindMissedUndos(kind, list(_describe(found[:MAX_LISTED], texts)), len(found[MAX_LISTED:]), has_more)
+        for kind, found in sorted(kinds.items())
+    ]
+
+
+def _describe(jobs: Sequence[tuple[int, str]], texts: Mapping[str, Sequence[str]]) -> Iterator[MissedUndo]:
+    for job_id, state in jobs:
+        if found := texts.get(str(job_id)):
+            yield MissedUndo(job_id, state, found[0])
