@@ -25,8 +25,8 @@ logger = get_logger("django_belay.client")
 #: The signals in which a job describes itself. Others were sent to it, and a replay may read them.
 SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, STEP_ERRORS)
 
-# A traceback omits the middle of a long message, which may be where it names the child.
-_SHORTENED: Final = re.compile(r"( child jobs did not succeed: ).*…\n….*", re.DOTALL)
+# A traceback omits the middle of a long message, which may be where it names the child. The rest has no known owner.
+_SHORTENED: Final = re.compile(r"( child jobs did not succeed: .*?…\n…).*", re.DOTALL)
 # The ``errors`` of an erased job, as ``stored_exceptions.py`` encodes an attribute.
 _ERASED_PAIR: Final = ["tuple", [["str", json.dumps("error")], ["str", json.dumps(ERASED_MARKER)]]]
 _ERASED_ATTRIBUTE: Final = ["list", [["dict", [_ERASED_PAIR]]]]
@@ -43,6 +43,10 @@ class Data(NamedTuple):
     key: str
     value: JSON
 
+    @property
+    def is_encoded(self) -> bool:
+        return self.place in ("step", "result")
+
 
 def list_changes(
     links: Sequence[Job], ancestors: Sequence[Job], read: Callable[[int], Iterable[Data]]
@@ -55,16 +59,23 @@ def list_changes(
         links: The job and its continuations, before they are erased.
         read: Returns the steps, events and ``SIGNALS`` of a job.
     """
+
+    def list_data(job: Job) -> Iterable[Data]:
+        return Data("errors", "", job.errors), Data("result", "", job.result), *read(job.id)
+
     eraser = _Eraser(links)
+    # A job that has succeeded is in a list of failures only if its parent saw it fail before it was retried.
+    eraser.cuts_shortened = links[-1].state != "succeeded" or any(
+        eraser.erase_data(data) != data.value for job in ancestors for data in list_data(job)
+    )
     unfinished = next((job for job in ancestors if not is_terminal(job.state)), None)
     has_kept = False
     for job in ancestors:
-        for data in (Data("errors", "", job.errors), Data("result", "", job.result), *read(job.id)):
-            is_encoded = data.place in ("step", "result")
-            value = eraser.erase_encoded(data.value) if is_encoded else eraser.erase(data.value)
+        for data in list_data(job):
+            value = eraser.erase_data(data)
             if value == data.value:
                 continue
-            if is_encoded and unfinished:
+            if data.is_encoded and unfinished:
                 has_kept = True
             else:
                 yield job.id, data._replace(value=value)
@@ -80,6 +91,7 @@ def list_changes(
 
 class _Eraser:
     def __init__(self, links: Sequence[Job]) -> None:
+        self.cuts_shortened = False
         self._ids = [link.id for link in links]
         errors = links[-1].errors
         last = errors[-1] if isinstance(errors, list) and errors and isinstance(errors[-1], dict) else {}
@@ -89,6 +101,9 @@ class _Eraser:
         ids, kind = "|".join(map(str, self._ids)), re.escape(links[-1].kind)
         start = rf"Job (?:{ids}) \({kind}\) (?:failed on attempt \d+ of \d+|was cancelled): "
         self._message = re.compile(rf"({start})(?:(?:{known})\.?(?=$|\n|; |['\"])|.*)", re.DOTALL)
+
+    def erase_data(self, data: Data) -> JSON:
+        return self.erase_encoded(data.value) if data.is_encoded else self.erase(data.value)
 
     def erase_encoded(self, data: bytes | None) -> bytes | None:
         if data is None or envelope.is_etf(data) or not any(b"%d" % pk in data for pk in self._ids):
@@ -101,7 +116,8 @@ class _Eraser:
         match value:
             case str():
                 replacement = rf"\1{ERASED_MARKER}"
-                return _SHORTENED.sub(replacement, self._message.sub(replacement, value))
+                erased = self._message.sub(replacement, value)
+                return _SHORTENED.sub(replacement, erased) if self.cuts_shortened else erased
             case ["str", str(quoted)] if quoted.startswith('"'):  # An attribute of a recorded exception.
                 with suppress(ValueError):
                     text = json.loads(quoted)

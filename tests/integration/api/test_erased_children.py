@@ -29,6 +29,12 @@ def middle(ctx, name: str):
     ctx.call(greet, name)
 
 
+@job(kind="erased.recovers", max_attempts=2)
+def recovers(ctx):
+    if ctx.attempt == 1:
+        raise ValueError("Not yet.")
+
+
 def fails(ctx, name):
     ctx.map_children("greet", greet, [{"name": name}])
 
@@ -97,6 +103,28 @@ def test_shortened_traceback_does_not_keep_the_end_of_a_message():
     assert "d@example.org" in read_all(parent.id)
     get_child(names[-1]).erase_payload()
     assert "d@example.org" not in read_all(parent.id)
+
+
+def test_shortened_traceback_keeps_the_errors_that_it_names():
+    names = ["Ada B", *(letter * 1500 for letter in "bcd")]
+    parent = start(lambda ctx: ctx.map_children("greet", greet, [{"name": name} for name in names]))
+    get_child(names[-1]).erase_payload()
+    [trace] = [text for text in parent.refresh().job.errors[-1].values() if "Traceback" in str(text)]
+    assert ("No mailbox for Ada B" in trace, "ddd" in trace) == (True, False)
+
+
+def test_child_that_succeeded_on_a_retry_leaves_shortened_tracebacks_alone():
+    def main(ctx):
+        ctx.call(recovers)
+        ctx.map_children("greet", greet, [{"name": letter * 1500} for letter in "abcd"])
+
+    parent = start(main, max_attempts=1)
+    finish(parent)
+    errors = parent.refresh().job.errors
+    [child] = client.list_jobs(kind="erased.recovers")
+    assert "…\\n…" in repr(errors)
+    child.erase_payload()
+    assert parent.refresh().job.errors == errors
 
 
 def test_unfinished_parent_replays_the_message_that_it_caught(caplog):
