@@ -189,6 +189,37 @@ def test_filter_of_a_handler_sees_each_record_once(run):
     assert run(lambda: logger.warning("paid")) == seen == ["paid"]
 
 
+class Counting(logging.Filter):
+    def __init__(self, *, accepts):
+        super().__init__()
+        self.accepts, self.seen = accepts, []
+
+    def filter(self, record):
+        self.seen.append(record.levelname)
+        return self.accepts
+
+
+@pytest.mark.parametrize("accepts", [False, True])
+@pytest.mark.parametrize("has_lock", [False, True])
+def test_filter_counts_only_the_records_that_reach_its_handler(run, module_logger, accepts, has_lock):
+    counting = Counting(accepts=accepts)
+    counting.lock = threading.Lock() if has_lock else None
+    add_handler(module_logger, None, counting, level=logging.WARNING)
+    texts = run(lambda ctx: ctx.log.info("paid") or ctx.log.warning("late"))
+    assert ([text.partition(": ")[2] for text in texts], counting.seen) == (["paid", "late"], ["WARNING"])
+
+
+@pytest.mark.parametrize("ensure_ascii", [False, True])
+def test_json_formatter_that_only_escapes_is_ignored(run, ensure_ascii):
+    class Json(logging.Formatter):
+        def format(self, record):
+            return json.dumps({"text": super().format(record)}, ensure_ascii=ensure_ascii)
+
+    add_handler(logger, Json())
+    texts = run(lambda: logger.error('"Zoë" paid', exc_info=ValueError("two\nlines")))
+    assert texts == ['"Zoë" paid\nValueError: two\nlines']
+
+
 @pytest.mark.parametrize("level", [logging.INFO, logging.WARNING])
 def test_filter_may_return_a_redacted_copy(run, module_logger, level):
     if level == logging.WARNING and sys.version_info < (3, 12):

@@ -72,6 +72,9 @@ class _RecordingFilter(logging.Filter):
             _thread.delivered[self._handler] = record
         return True
 
+    def __deepcopy__(self, memo: object) -> _RecordingFilter:
+        return self
+
 
 def install() -> None:
     """Put the handler in place before a run, because imports and jobs can configure logging at any time."""

@@ -16,12 +16,13 @@ This covers structlog too, whose message is a dictionary that only its formatter
 from __future__ import annotations
 
 import copy
+import json
 import logging
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from logging.handlers import QueueListener
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.utils.masking import mask_and_truncate
@@ -50,7 +51,7 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
         for handler, filtered in _follow_queues(delivered or _apply_filters(record, handlers)):
             parts = original if filtered is record else _list_parts(filtered)
             output = handler.format(copy.copy(filtered))
-            if not all(part in output for part in parts):
+            if not all(_contains(output, part) for part in parts):
                 return Text(_shorten(_COLOR.sub("", output)), is_formatted=True)
             if parts != original:
                 return Text(_format_plainly(filtered))
@@ -61,8 +62,14 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
         return Text(mask_and_truncate(text, max_bytes=MAX_MESSAGE_BYTES))
 
 
+def _contains(output: str, part: str) -> bool:
+    """Return whether a handler wrote a text unchanged, or only escaped it for JSON."""
+    escaped = (json.dumps(part, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
+    return part in output or any(text in output for text in escaped)
+
+
 def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler]) -> list[Delivery]:
-    """Apply the filters of the handlers that would write the record if it were at least a warning.
+    """Apply copies of the filters of the handlers that would write the record if it were at least a warning.
 
     If they all reject it, they all count, because ``RequireDebugTrue`` would otherwise empty the log. Handlers that
     take only errors are left out, because their filters may count records to limit alerts.
@@ -73,14 +80,23 @@ def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler
     for handler in handlers:
         if handler.level <= max(record.levelno, logging.WARNING):
             filtered, deliveries = record, accepted
-            for one in handler.filters:
-                result = getattr(one, "filter", one)(filtered)  # type: ignore[operator]
+            for one in _copy_filters(handler):
+                result = getattr(one, "filter", one)(filtered)
                 if isinstance(result, logging.LogRecord):  # A replacement, as of Python 3.12.
                     filtered = result
                 elif not result:
                     deliveries = rejected
             deliveries.append((handler, filtered))
     return accepted or rejected
+
+
+def _copy_filters(handler: logging.Handler) -> list[Any]:
+    """A filter that drops repeats or limits a rate must count only the records that its handler gets."""
+    copies = []
+    for one in handler.filters:
+        with suppress(Exception):  # It holds a lock or a connection, so it can't run without an effect.
+            copies.append(copy.deepcopy(one))
+    return copies
 
 
 def _follow_queues(deliveries: list[Delivery]) -> Iterator[Delivery]:
