@@ -337,6 +337,32 @@ def test_tracked_change_that_a_step_made_after_saving(model):
 
 
 @pytest.mark.parametrize("model", [WithFieldTracker, WithLifecycle])
+@pytest.mark.parametrize(
+    ("change", "parcel", "atomic"),
+    [(assign_fields, "", False), (assign, "P1", False), (assign_fields, "P1", True)],
+    ids=["job", "earlier step", "atomic"],
+)
+def test_tracked_change_that_update_fields_left_out(model, change, parcel, atomic):
+    @step(atomic=atomic)
+    def label(sale):
+        sale.parcel = parcel
+        sale.save(update_fields=["parcel"])
+
+    def main(ctx, is_replayed):
+        update(sale := model())
+        change(sale, status="confirmed")
+        label(sale)
+        if is_replayed:
+            ctx.sleep("packing", 1)
+        update(sale)
+
+    assert finish(start(lambda ctx: main(ctx, False))) == "succeeded"
+    expected, done[:] = list(done), []
+    assert "confirmed" in expected or model is WithLifecycle  # That forgets the change at any save.
+    assert (finish(start(lambda ctx: main(ctx, True))), done, reported()) == ("succeeded", expected, "")
+
+
+@pytest.mark.parametrize("model", [WithFieldTracker, WithLifecycle])
 def test_tracker_that_a_step_reset_by_refreshing(model):
     @step
     def confirm(sale):

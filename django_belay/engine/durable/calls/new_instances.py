@@ -127,7 +127,9 @@ class NewInstances:
                 names = get_names(instance._meta)
                 if self._django.customizes_loading(instance):
                     self._attributes[index] = change_tracking.read(instance)
-                    self._followed[index].saved = {name: vars(instance).get(name) for name in names.all}
+                    self._followed[index].saved = change_tracking.read_saved(
+                        instance, self._attributes[index]
+                    )
                 for name in (names.keys & names.generated) - names.masked if instance._state.adding else ():
                     keys[name].append((index, vars(instance).get(name)))
             self._record.keys = {name: _encode_keys(values) or [] for name, values in keys.items()}
@@ -204,8 +206,18 @@ class NewInstances:
         for index, before in self._attributes.items():
             instance, saved = self._instances[index], self._followed[index].saved
             names = change_tracking.list_reset(instance, before, is_saved=self._has_saved(index))
+            if names and self._is_reset_at_commit(instance, before):
+                saved = vars(instance) | {
+                    name: one for name, one in saved.items() if one is not change_tracking.CHANGED
+                }
             if names:
                 yield index, names + change_tracking.list_unsaved(instance, saved, names)
+
+    def _is_reset_at_commit(self, instance: Any, before: change_tracking.Attributes) -> bool:
+        """Return whether a save has yet to reset the tracker, which then forgets earlier changes to any field."""
+        list_transactions = self._attempt.services.hooks.watch_transactions
+        is_untouched = not change_tracking.list_reset(instance, before, is_saved=False)
+        return bool(is_untouched and list_transactions and list_transactions())
 
     def _has_saved(self, index: int) -> bool:
         return self._followed[index].saves > self._saves[index]

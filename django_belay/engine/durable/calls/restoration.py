@@ -35,7 +35,8 @@ class Followed:
         replaced_key: The generated key that it had before it got that of an earlier run.
         omitted: The step that set each field which a replay has not restored, while there is no row to load it from.
         saves: How often steps have saved it.
-        saved: If it may track its changes, the value of each field when the latest step started or saved it.
+        saved: If it may track its changes, each field as ``read_saved()`` found it when the latest step started, or as
+            that step saved it.
     """
 
     identity: str
