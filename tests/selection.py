@@ -43,6 +43,7 @@ ON_BOTH_BACKENDS = (
     f"{API}test_failing_callbacks.py",
     f"{API}test_forks.py",
     f"{API}test_frozen_mismatches.py",
+    f"{API}test_history_gaps.py::test_changed_code_freezes_before_it_runs_a_step",
     f"{API}test_idempotency_keys.py",
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",

@@ -20,6 +20,9 @@ RATES = {"shop": "1/m"}
 RETRIES = {"max_attempts": 2, "backoff": [1], "retry_on": ConnectionError}
 MAX_ATTEMPTS = 3
 STEPS, ASYNC_STEPS = {}, {}
+#: A block has steps of its own. A rolled-back call may get other arguments in the next run, such as a new primary key,
+#: so a worker cannot tell it from another call of the same step that a release has put in its place.
+BLOCK_STEPS = {}
 
 
 def request_charge(purchase):
@@ -71,6 +74,7 @@ def define(name, action, **options):
         return await sync_to_async(function)(order, purchase)
 
     STEPS[name] = step(name=name, **options)(function)
+    BLOCK_STEPS[name] = step(name=f"{name}_in_block", **options)(function)
     ASYNC_STEPS[name] = step(name=f"a{name}", **options)(afunction)
 
 
@@ -121,11 +125,12 @@ def run_part(part, order):
                 worker().stopped_in = "block", get_lines("block")[0].part
                 hazard("in a block")
         case _:
+            function = (BLOCK_STEPS if order.endswith(".block") else STEPS)[part]
             for purchase in list_purchases(order, part):
-                STEPS[part](order, purchase)
+                function(order, purchase)
             if part == "pay_for_good":
                 worker().ledger.withdraw(ctx.id, purchase)
-                ctx.withdraw_undo(STEPS[part], order, purchase)
+                ctx.withdraw_undo(function, order, purchase)
                 transaction.on_commit(partial(worker().ledger.note_withdrawn, purchase))
 
 
