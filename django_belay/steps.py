@@ -287,9 +287,9 @@ def require_attempt() -> Attempt:
 def patched(name: str) -> bool:
     """Return whether the job should run the new branch of a code change.
 
-    The result is false for a job that got past this point before the call was added, even if it only began a later
-    step that has an undo or asked for its key. It is true for other jobs and outside a job, and is recorded once per
-    job, or once per call of the enclosing step.
+    The result is false if an earlier run got past this point. Starting a later step counts if that step has an undo or
+    called ``current_step()``, and can count if it is async and its run was cut off. The result is true otherwise, and
+    outside a job. It is recorded once per job, or once per call of the enclosing step.
     """
     check_step_name(name)
     attempt = current_attempt.get()

@@ -1,49 +1,68 @@
 """The records that let an unfinished ``@step`` call keep its idempotency key when a deployment moves it.
 
-A key is derived from the job and a *slot*. A call's slot is its own name, such as ``charge#1``, unless the call has
-moved or another call has that slot. A ``KeyClaim`` says which call has a slot, and the latest claim counts. It is stored
-before the key is used: in the declaration of the call's undo, or else in a record of its own.
+A key is derived from the job and a *key name*. That is the call's own name, such as ``charge#1``, unless the call has
+moved or another call has that key. A ``KeyRecord`` says which call has a key, and the latest one counts. It is stored
+before the key is used: in the declaration of the call's undo, or else on its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_belay.contract.job import Step
 from django_belay.records.reserved import CALL_KEY, UNDO
 from django_belay.records.step_history import read_value
 
-#: The key of the claim in a record's value.
-CLAIM_KEY: Final = "claim"
+#: The field of a record's value that holds a ``KeyRecord``.
+KEY_FIELD: Final = "key"
+#: The field that names an earlier record, which was stored for an attempt that then did not ask for its key.
+UNUSED_FIELD: Final = "unused"
 
 
-class KeyClaim(NamedTuple):
-    """A call and its slot.
+class KeyRecord(NamedTuple):
+    """A call and the name that its key is derived from.
 
     Attributes:
-        scope: The path of the step or task that made the call.
-        digest: A hash of the step's name, the arguments and the number of equal calls in the scope so far.
+        path: The path of the step or task that made the call.
+        digest: A hash of the job's ID, the step's name, the arguments and the number of equal calls at that path.
     """
 
     call: str
-    slot: str
-    scope: str = ""
+    key_name: str
+    path: str = ""
     digest: str = ""
 
 
-def read_claim(step: Step) -> KeyClaim | None:
+def read_key_record(step: Step) -> KeyRecord | None:
+    fields = _read_fields(step)
+    return KeyRecord(*fields[KEY_FIELD]) if KEY_FIELD in fields else None
+
+
+def find_key_records(steps: Iterable[Step]) -> dict[str, KeyRecord]:
+    """Return the key records in order, by their names in the step history, without those that were not used."""
+    records = {}
+    for step in steps:
+        fields = _read_fields(step)
+        if KEY_FIELD in fields:
+            records[step.name] = KeyRecord(*fields[KEY_FIELD])
+        elif UNUSED_FIELD in fields:
+            records.pop(fields[UNUSED_FIELD], None)
+    return records
+
+
+def _read_fields(step: Step) -> dict[str, Any]:
     value = read_value(step) if step.name.startswith((CALL_KEY, UNDO)) else None
-    return KeyClaim(*value[CLAIM_KEY]) if isinstance(value, dict) and CLAIM_KEY in value else None
+    return value if isinstance(value, dict) else {}
 
 
 def iter_superseded(steps: Iterable[Step], calls: Collection[str], finished: Container[str]) -> Iterator[str]:
-    """Yield the former names of moved calls: those without a result whose slot went to another of ``calls``."""
-    slots: dict[str, str] = {}
-    for claim in filter(None, map(read_claim, steps)):
-        if claim.call in calls:
-            slots.pop(claim.call, None)  # Keep the calls in the order of their latest claims.
-            slots[claim.call] = claim.slot
-    # A worker of an earlier release can finish a call under its former name, without claiming the slot again.
-    holders = {slots[call]: call for call in sorted(slots, key=finished.__contains__)}
-    return (call for call, slot in slots.items() if holders[slot] != call and call not in finished)
+    """Yield the former names of moved calls: those without a result whose key went to another of ``calls``."""
+    keys: dict[str, str] = {}
+    for record in find_key_records(steps).values():
+        if record.call in calls:
+            keys.pop(record.call, None)  # Keep the calls in the order of their latest records.
+            keys[record.call] = record.key_name
+    # A worker of an earlier release can finish a call under its former name, without recording the key again.
+    holders = {keys[call]: call for call in sorted(keys, key=finished.__contains__)}
+    return (call for call, key in keys.items() if holders[key] != call and call not in finished)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from django_belay.contract.job import JSON, Step
-from django_belay.records.call_keys import iter_superseded, read_claim
+from django_belay.records.call_keys import find_key_records, iter_superseded
 from django_belay.records.compensations import (
     Unfinished,
     find_undone_step,
@@ -29,9 +29,10 @@ def list_unanswered(errors: JSON, steps: Sequence[Step]) -> dict[str, tuple[str,
         if call := find_undone_step(declaration.name):
             calls[call] = (read_header(declaration) or Header()).parents
             harmless[call] = find_unfinished(declaration, recorded) == Unfinished.IGNORE
+    keys = find_key_records(steps)
     for step in steps:
-        if claim := read_claim(step):
-            calls.setdefault(claim.call, (read_header(step) or Header()).parents)
+        if step.name in keys:
+            calls.setdefault(keys[step.name].call, (read_header(step) or Header()).parents)
     for *parents, call in _list_failures(errors, steps):
         calls.setdefault(call, tuple(parents))
     calls = {call: parents for call, parents in calls.items() if not harmless.get(call)}

@@ -79,12 +79,12 @@ def test_key_is_withheld_from_a_run_that_has_lost_its_lease(driver):
     assert (driver.bench.runner.execute(run), sent) == (None, [])
 
 
-def test_claim_of_a_run_that_has_lost_its_lease_is_overwritten(driver):
+def test_record_of_a_run_that_has_lost_its_lease_is_overwritten(driver):
     sent = []
 
     @step
     def charge():
-        stale = {"claim": ["charge#1", "charge#1", "", "other arguments"]}
+        stale = {"key": ["charge#1", "charge#1", "", "other arguments"]}
         driver.record({f"{CALL_KEY}charge#1:1": Header().wrap(stale)})
         sent.append(current_step().idempotency_key)
         if len(sent) == 1:

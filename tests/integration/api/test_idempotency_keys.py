@@ -10,13 +10,13 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from django_belay import client, current_context, current_step, patched, step
+from django_belay import apatched, client, current_context, current_step, patched, step
 from django_belay.engine.durable.calls import keys
-from django_belay.exceptions import Cancel, Fail
+from django_belay.exceptions import Cancel, Fail, StepMismatch
 from django_belay.records.reserved import CALL_KEY
-from django_belay.testing import drain
+from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, done, finish, reported, start
+from tests.integration.api.programs import ado, deploy, do, done, finish, last_error, reported, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -45,7 +45,7 @@ def sent():
     return [f"{order}{numbers.setdefault(key, len(numbers) + 1)}" for order, key in requests]
 
 
-def claims(handle):
+def key_records(handle):
     return [one.name.removeprefix(CALL_KEY) for one in client.get_steps(handle.id) if CALL_KEY in one.name]
 
 
@@ -163,6 +163,59 @@ def test_guard_is_true_after_a_moved_call():
     assert (finish(handle), handle.result()) == ("succeeded", True)
 
 
+@pytest.mark.parametrize("call", [charge, pay])
+def test_guard_is_true_after_the_position_of_an_abandoned_call(call):
+    handle = start(lambda: call("a"))
+    deploy(lambda: [do("invoice"), patched("later")][-1])
+    assert (finish(handle), handle.result()) == ("succeeded", True)
+
+
+def test_guard_is_true_after_a_task_that_has_abandoned_a_call():
+    def job(*orders):
+        async def work():
+            await ado("reserve")
+            await asyncio.gather(*map(acharge, orders))
+
+        async def main():
+            await asyncio.create_task(work())
+            return await apatched("later")
+
+        return main
+
+    handle = start(job("a"))
+    deploy(job())
+    assert (finish(handle), handle.result()) == ("succeeded", True)
+
+
+@pytest.mark.parametrize("failure", ["error", "timeout"])
+@pytest.mark.parametrize("asks", [(False,), (True,), (True, False), (False, True)], ids=str)
+def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks, failure):
+    attempts, timeouts = list(asks), []
+
+    @step
+    async def fetch(token):
+        if attempts.pop(0):
+            current_step()
+        if failure == "timeout":
+            timeouts[-1].reschedule(0)
+            await asyncio.Event().wait()
+        raise ConnectionError
+
+    async def old():
+        async with asyncio.timeout(None) as timeout:
+            timeouts.append(timeout)
+            await fetch(len(attempts))
+
+    async def new():
+        return await apatched("fix")
+
+    handle = start(old, max_attempts=5)
+    if attempts:
+        rerun(clock, old)
+    deploy(new)
+    assert (finish(handle), attempts, handle.result()) == ("succeeded", [], not any(asks))
+
+
 def test_rollback_after_a_guarded_removal():
     handle = start(lambda: [patched("drop") or do("screen"), charge("a")])
     deploy(lambda: [do("screen"), charge("a")])
@@ -230,6 +283,55 @@ def test_unguarded_call_of_the_same_step_is_reported():
     deploy(lambda: [charge("b"), charge("a")])
     assert (finish(handle), sent()) == ("succeeded", ["a1", "b1", "a2"])
     assert "'charge#2' has the arguments that 'charge#1' had" in reported()
+
+
+@step
+def charge_or_give_up(order):
+    with suppress(StepMismatch):
+        send(order)
+
+
+@pytest.mark.parametrize("call", [charge, pay, charge_or_give_up])
+def test_job_freezes_before_it_sends_a_call_under_a_new_key(call):
+    with override_belay(STRICT_REPLAY="freeze"):
+        handle = start(lambda: call("a"), max_attempts=2)
+        deploy(lambda: [call("b"), call("a")])
+        with pytest.raises(StepMismatch):
+            finish(handle)
+        assert (handle.refresh().state, sent(), done) == ("paused", ["a1", "b1"], [])
+        assert "fork the job" in last_error(handle)
+        assert (finish(handle.fork()), sent()) == ("succeeded", ["a1", "b1", "a2"])
+
+
+def test_job_does_not_freeze_because_arguments_differ_between_runs():
+    notes = iter("xyx")
+    unanswered.add(2)
+    with override_belay(STRICT_REPLAY="freeze"):
+        handle = start(lambda: charge("a", next(notes)))
+        assert (finish(handle), sent(), reported()) == ("succeeded", ["a1"] * 3, "")
+
+
+def test_call_moves_in_an_encrypted_job():
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        handle = start(lambda: charge("secret"), encrypted=True)
+        deploy(lambda: [do("screen"), charge("secret")], encrypted=True)
+        assert (finish(handle), sent()) == ("succeeded", ["secret1", "secret1"])
+        assert not any(b"secret" in one.value for one in client.get_steps(handle.id))
+
+
+def test_continuation_has_new_keys():
+    def job(*screens):
+        def bill(ctx, is_last: bool = False):
+            [*map(do, screens), charge("a")]
+            if not is_last:
+                ctx.continue_as_new(is_last=True)
+
+        return bill
+
+    unanswered.symmetric_difference_update({1, 2})
+    handle = start(job())
+    deploy(job("screen"))
+    assert (finish(handle), sent()) == ("succeeded", ["a1", "a2", "a2"])
 
 
 def test_key_is_that_of_earlier_releases():
@@ -339,13 +441,13 @@ def test_asking_for_a_key_does_not_cancel_a_step_halfway():
 def test_fork_has_new_keys():
     handle = start(lambda: [do("reserve"), charge("a")], max_attempts=1)
     fork = handle.fork()
-    assert claims(fork) == []
+    assert key_records(fork) == []
     assert (finish(fork), sent()) == ("succeeded", ["a1", "a2"])
 
 
 def test_only_steps_that_ask_for_their_keys_have_records():
     handle = start(lambda: [do("reserve"), charge("a"), pay("b")])
-    assert (finish(handle), claims(handle)) == ("succeeded", ["charge#2:1"])
+    assert (finish(handle), key_records(handle)) == ("succeeded", ["charge#2:1"])
     assert [one.name for one in handle.steps()] == ["do#1", "charge#2", "pay#3"]
 
 
@@ -362,4 +464,4 @@ def test_async_step_is_expected_to_do_what_it_did_before(monkeypatch):
     blocked, call_off_loop = [], keys.call_off_loop
     monkeypatch.setattr(keys, "call_off_loop", lambda *args: blocked.append(call_off_loop(*args)))
     unanswered.clear()
-    assert (claims(start(job)), len(blocked)) == (["maybe#1:1", "maybe#4:1", "maybe#5:1"], 1)
+    assert (key_records(start(job)), len(blocked)) == (["maybe#1:1", "maybe#4:1", "maybe#5:1"], 1)

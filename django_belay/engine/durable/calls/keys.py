@@ -3,66 +3,72 @@
 A call gets the first of these:
 
 1. The key of an unfinished call with the same step, arguments and occurrence, wherever that call was.
-2. The key of its position, unless another call has taken that along. Its arguments may differ from run to run.
+2. The key of its position, unless a call that has moved still uses that key. Its arguments may differ between runs.
 3. A key that no call has had.
 """
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from itertools import chain, count
+from weakref import ref
 
 from django_belay.contract.job import Job
 from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.telemetry import Hooks, call_hook
-from django_belay.records.call_keys import CLAIM_KEY, KeyClaim, read_claim
+from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records
 from django_belay.records.compensations import find_undone_step
 from django_belay.records.reserved import CALL_KEY, FAILED
 from django_belay.records.step_history import Header, read_header
 
 #: Whether each step, by its module and names, has asked for its key on an event loop in this process. Such a step's
-#: claim is stored before its function runs. So is that of an async step, until it has returned without asking.
+#: key is recorded before its function runs. So is that of an async step, until it has returned without asking.
 asks_on_loop: dict[tuple[str, ...], bool] = {}
 
 
-def format_key(job: Job, slot: str) -> str:
+def format_key(job: Job, key_name: str) -> str:
     # The insertion time distinguishes databases that share an account with a service.
-    return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, slot])}"
+    return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, key_name])}"
 
 
 class Keys:
-    """The claims of one run. Only ``store()`` blocks."""
+    """The idempotency keys of one run. Only ``store()`` and ``mark_unused()`` block."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
         self._lock = threading.Lock()
-        # The latest claim of each call and on each slot, including those that are not stored yet.
-        self._by_call: dict[str, KeyClaim] = {}
-        self._by_slot: dict[str, KeyClaim] = {}
-        # By scope and digest, the claims whose slots went to a call with other arguments.
-        self._displaced: dict[tuple[str, str], KeyClaim] = {}
-        history, records = steps.history, {}
-        for step in list(history.steps.values()):
-            claim, undone = read_claim(step), find_undone_step(step.name)
-            if claim is None and undone and undone not in self._by_call:  # An earlier release declared it.
-                claim = KeyClaim(undone, undone)
-            if claim:
-                self._hold(claim)
-                records[claim] = step
-        self._stored_by_call, self._stored_by_slot = dict(self._by_call), dict(self._by_slot)
-        unfinished = [claim for claim in self._by_slot.values() if not self._has_finished(claim)]
-        self._unfinished = {(claim.scope, claim.digest): claim for claim in unfinished}
-        self._unreached = {claim.call: records[claim] for claim in unfinished}
+        # The latest record of each call and of each key name, including those that are not stored yet.
+        self._by_call: dict[str, KeyRecord] = {}
+        self._by_key: dict[str, KeyRecord] = {}
+        # By path and digest, the records whose keys went to a call with other arguments.
+        self._displaced: dict[tuple[str, str], KeyRecord] = {}
+        # By path, the number of the run's latest call, and the asyncio task that made it.
+        self._numbers: dict[str, int] = {}
+        self._tasks: dict[str, ref[asyncio.Task[object]]] = {}
+        stored, sources = list(steps.history.steps.values()), {}
+        records = find_key_records(stored)
+        for step in stored:
+            record, undone = records.get(step.name), find_undone_step(step.name)
+            if record is None and undone and undone not in self._by_call:  # An earlier release declared it.
+                record = KeyRecord(undone, undone, undone.rpartition("/")[0])
+            if record:
+                self._hold(record)
+                sources[record] = step
+        self._stored_by_call, self._stored_by_key = dict(self._by_call), dict(self._by_key)
+        unfinished = [record for record in self._by_key.values() if not self._has_finished(record)]
+        self._unfinished = {(record.path, record.digest): record for record in unfinished}
+        self._unreached = {record.call: (record, sources[record]) for record in unfinished}
 
-    def _has_finished(self, claim: KeyClaim) -> bool:
-        history, call = self._steps.history, claim.call
+    def _has_finished(self, record: KeyRecord) -> bool:
+        history, call = self._steps.history, record.call
         has_outcome = call in history.steps or FAILED + call in history.steps or call in history.bypassed
-        return has_outcome and self._by_call[call] == claim
+        return has_outcome and self._by_call[call] == record
 
     @property
     def has_unfinished(self) -> bool:
@@ -70,75 +76,94 @@ class Keys:
         return bool(self._unfinished or self._unreached)
 
     def note_call(self, call: str, outer: CallSequence, digest: str) -> None:
-        """Give a call that the run has just made the slot of the same call in an earlier run."""
+        """Give a call that the run has just made the key of the same call in an earlier run."""
         with self._lock:
             self._unreached.pop(call, None)
+            self._numbers[outer.path] = outer.steps
+            if outer.is_task and isinstance(outer.owner, asyncio.Task):
+                self._tasks[outer.path] = ref(outer.owner)
             for sequence in outer.chain():
-                claim = self._unfinished.get((sequence.path, digest))
-                if claim and (sequence is outer or self._has_left(claim, sequence)):
-                    del self._unfinished[claim.scope, digest]
-                    self._unreached.pop(claim.call, None)
-                    if self._by_slot[claim.slot] == claim:
-                        self._hold(KeyClaim(call, claim.slot, outer.path, digest))
+                record = self._unfinished.get((sequence.path, digest))
+                if record and (sequence is outer or self._has_left(record)):
+                    del self._unfinished[record.path, digest]
+                    self._unreached.pop(record.call, None)
+                    if self._by_key[record.key_name] == record:
+                        self._hold(KeyRecord(call, record.key_name, outer.path, digest))
                     return
 
-    def _has_left(self, claim: KeyClaim, sequence: CallSequence) -> bool:
+    def _has_left(self, record: KeyRecord) -> bool:
         """Return whether another step has a call's position, as when the call has moved into that step."""
-        return claim.call in self._unreached and int(claim.call.rpartition("#")[2]) <= sequence.steps
+        return record.call in self._unreached and self._has_passed(record)
+
+    def _has_passed(self, record: KeyRecord) -> bool:
+        """Return whether the run has made a call at this one's position, or has finished its task."""
+        if int(record.call.rpartition("#")[2]) <= self._numbers.get(record.path, 0):
+            return True
+        return record.path in self._tasks and ((task := self._tasks[record.path]()) is None or task.done())
 
     def has_unreached(self, parent: str | None) -> bool:
-        """Return whether an earlier run began a call, of the job or of one step, that this run has not reached."""
-        records = (one for one in list(self._unreached.values()) if one.name not in self._steps.history.used)
-        return any(parent is None or parent in (read_header(one) or Header()).parents for one in records)
+        """Return whether an earlier run began a call, of the job or of one step, that is still ahead of this run."""
+        return any(
+            parent is None or parent in (read_header(step) or Header()).parents
+            for record, step in list(self._unreached.values())
+            if step.name not in self._steps.history.used and not self._has_passed(record)
+        )
 
-    def claim(self, call: str, scope: str, digest: str) -> KeyClaim:
-        """Choose the slot of a call that is running."""
+    def choose(self, call: str, path: str, digest: str) -> KeyRecord:
+        """Choose the key of a call that is running."""
         with self._lock:
             earlier = self._by_call.get(call)
-            if earlier and self._by_slot[earlier.slot].call == call:
-                slot = earlier.slot
+            if earlier and self._by_key[earlier.key_name].call == call:
+                key_name = earlier.key_name
             else:
-                slots = chain([call], (f"{call}~{number}" for number in count(2)))
-                slot = next(slot for slot in slots if slot not in self._by_slot)
-            claim = KeyClaim(call, slot, scope, digest)
-            self._hold(claim)
-            return claim
+                names = chain([call], (f"{call}~{number}" for number in count(2)))
+                key_name = next(name for name in names if name not in self._by_key)
+            record = KeyRecord(call, key_name, path, digest)
+            self._hold(record)
+            return record
 
-    def _hold(self, claim: KeyClaim) -> None:
-        former = self._by_slot.get(claim.slot)
-        if former and former.digest != claim.digest:
-            self._displaced[former.scope, former.digest] = former
-        self._by_call[claim.call] = self._by_slot[claim.slot] = claim
+    def _hold(self, record: KeyRecord) -> None:
+        former = self._by_key.get(record.key_name)
+        if former and former.digest != record.digest:
+            self._displaced[former.path, former.digest] = former
+        self._by_call[record.call] = self._by_key[record.key_name] = record
 
-    def warn_if_lost(self, claim: KeyClaim) -> None:
-        """Report a call that has moved, if the call that took its position has already used its key."""
-        former = self._displaced.get((claim.scope, claim.digest), claim)
-        if former.slot != claim.slot and former.call != claim.call:
-            self._steps.divergences.warn(
-                f"Step {claim.call!r} has the arguments that {former.call!r} had in an earlier run, but a new "
-                f"idempotency key, because {former.call!r} has since run with other arguments.",
-                "Check whether each had its effect once. Guard a new call of the same step with patched().",
-            )
+    def find_lost(self, record: KeyRecord) -> str | None:
+        """Return the former name of a call that has moved, if the call that took its position has used its key."""
+        former = self._displaced.get((record.path, record.digest), record)
+        return former.call if former.key_name != record.key_name and former.call != record.call else None
 
-    def is_stored(self, claim: KeyClaim) -> bool:
-        return self._stored_by_call.get(claim.call) == self._stored_by_slot.get(claim.slot) == claim
+    def is_stored(self, record: KeyRecord) -> bool:
+        return self._stored_by_call.get(record.call) == self._stored_by_key.get(record.key_name) == record
 
-    def note_stored(self, claim: KeyClaim) -> None:
-        self._stored_by_call[claim.call] = self._stored_by_slot[claim.slot] = claim
+    def note_stored(self, record: KeyRecord) -> None:
+        self._stored_by_call[record.call] = self._stored_by_key[record.key_name] = record
 
-    def store(self, claim: KeyClaim, parents: tuple[str, ...]) -> None:
-        """Record a claim outside the job's transactions, unless it is stored."""
-        steps, value = self._steps, {CLAIM_KEY: list(claim)}
-        with steps.write_lock:
-            names = (f"{CALL_KEY}{claim.call}:{number}" for number in count(1))
-            while not self.is_stored(claim):
-                name = next(name for name in names if name not in steps.history.steps)
-                # A run that has lost its lease may have written another claim under this name.
-                if steps.record_in_step(name, Header(parents=parents), value) == value:
-                    self.note_stored(claim)
+    def store(self, record: KeyRecord, parents: tuple[str, ...]) -> str | None:
+        """Store a record outside the job's transactions and return its name, unless it is already stored."""
+        with self._steps.write_lock:
+            if self.is_stored(record):
+                return None
+            name = self._write(record.call, {KEY_FIELD: list(record)}, parents)
+            self.note_stored(record)
+            return name
+
+    def mark_unused(self, record: KeyRecord, name: str, parents: tuple[str, ...]) -> None:
+        """Make later runs ignore the record that ``store()`` has just stored under this name."""
+        with self._steps.write_lock:
+            self._stored_by_call.pop(record.call, None)
+            self._write(record.call, {UNUSED_FIELD: name}, parents)
+
+    def _write(self, call: str, value: object, parents: tuple[str, ...]) -> str:
+        steps, names = self._steps, (f"{CALL_KEY}{call}:{number}" for number in count(1))
+        while True:
+            name = next(name for name in names if name not in steps.history.steps)
+            # A run that has lost its lease may have written another value under this name.
+            if steps.record_in_step(name, Header(parents=parents), value) == value:
+                return name
 
 
-def call_off_loop(function: Callable[[], None], hooks: Hooks) -> None:
+def call_off_loop(function: Callable[[], object], hooks: Hooks) -> None:
     """Call a function in a new thread and wait for it, because Django refuses queries on an event loop."""
     outcome: Future[None] = Future()
 

@@ -157,7 +157,7 @@ class Calls:
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
-        self._keys: list[Keys] = []
+        self._keys: Keys | None = None
 
     @property
     def history(self) -> History:
@@ -165,9 +165,10 @@ class Calls:
 
     @property
     def keys(self) -> Keys:
-        if not self._keys:  # If threads race to create it, they all use the first.
-            self._keys.append(Keys(self.steps))
-        return self._keys[0]
+        with self.numbering_lock:
+            if self._keys is None:
+                self._keys = Keys(self.steps)
+            return self._keys
 
     @property
     def sequence(self) -> CallSequence:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -61,10 +62,18 @@ from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
 from django_belay.engine.outcomes import delay_after, has_retry_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch, StepTooLarge
+from django_belay.exceptions import (
+    BelayError,
+    Interrupt,
+    LeaseLost,
+    Snooze,
+    StepMismatch,
+    StepTooLarge,
+    Unavailable,
+)
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
-from django_belay.records.call_keys import KeyClaim
+from django_belay.records.call_keys import KeyRecord
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
@@ -179,6 +188,9 @@ class StepCall:
         while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
+        self._has_lost_key = False
+        # The name of the key record that was stored before this attempt, until the attempt asks for its key.
+        self._unused_record: str | None = None
         self._attempt_started_s = 0.0
         self._first_declaration: Step | None = None
         self._throttle = limit and Throttle(
@@ -208,11 +220,11 @@ class StepCall:
 
     @cached_property
     def _digest(self) -> str:
-        return fingerprint([self._definition.name, self._arguments, self._occurrence])
+        return fingerprint([self._attempt.job.id, self._definition.name, self._arguments, self._occurrence])
 
     @cached_property
-    def _claim(self) -> KeyClaim:
-        return self._calls.keys.claim(self._name, self._outer.path, self._digest)
+    def _key_record(self) -> KeyRecord:
+        return self._calls.keys.choose(self._name, self._outer.path, self._digest)
 
     def run(self, function: Callable[[], Any]) -> Any:
         self._outer.batch = 0
@@ -265,9 +277,10 @@ class StepCall:
                 if self._definition.undo:
                     self._declare_undo()
                 if keys.asks_on_loop.get(self._definition.identifier):
-                    self._store_claim()
+                    self._store_key_in_advance()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
+            self._mark_key_unused()
             self._retry(error)
             raise
         finally:
@@ -338,22 +351,25 @@ class StepCall:
                     await self._throttle.wait_async()
                 if self._definition.undo:
                     await call(self._declare_undo)
-                if keys.asks_on_loop.get(self._definition.identifier, True) and self._must_store_claim():
-                    await call(self._store_claim)
+                if keys.asks_on_loop.get(self._definition.identifier, True) and self._must_store_key():
+                    await call(self._store_key_in_advance)
                 value = await self._attempt.perform_async(self._spec, body)
                 keys.asks_on_loop.setdefault(self._definition.identifier, False)
                 return self._decode(value)
-        except Exception as error:
-            await call(partial(self._retry, error))
+        except (Exception, asyncio.CancelledError) as error:
+            if self._unused_record:
+                await call(self._mark_key_unused)
+            if isinstance(error, Exception):
+                await call(partial(self._retry, error))
             raise
         finally:
             self._nested_errors.clear()
 
     def _declare_undo(self) -> None:
         self._first_declaration = undo.declare(
-            self._attempt, self._definition, self._header, self._values, self._claim
+            self._attempt, self._definition, self._header, self._values, self._key_record
         )
-        self._store_claim()  # Unless the declaration has it.
+        self._store_key()  # Unless the declaration has it.
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
@@ -439,23 +455,56 @@ class StepCall:
 
     def _get_key(self) -> str:
         """Return the call's idempotency key, once a later run is sure to find it."""
+        self._unused_record = None
+        self._check_key()
         if find_running_loop() is None:
-            self._store_claim()
+            self._store_key()
         else:
             keys.asks_on_loop[self._definition.identifier] = True
-            if self._must_store_claim():  # It was not expected to ask, so this blocks once in each process.
-                keys.call_off_loop(self._store_claim, self._attempt.services.hooks)
-        self._calls.keys.warn_if_lost(self._claim)
-        return keys.format_key(self._attempt.job, self._claim.slot)
+            # A step that was not expected to ask blocks the loop here. Its later calls in this process don't.
+            if self._must_store_key():
+                keys.call_off_loop(self._store_key, self._attempt.services.hooks)
+        return keys.format_key(self._attempt.job, self._key_record.key_name)
 
-    def _must_store_claim(self) -> bool:
+    def _check_key(self) -> None:
+        """Report a call that has moved and lost its key. If mismatches freeze jobs, withhold the new key."""
+        former = self._calls.keys.find_lost(self._key_record)
+        if former is None:
+            return
+        problem = (
+            f"Step {self._name!r} has the arguments that {former!r} had in an earlier run, but not its "
+            f"idempotency key, because {former!r} has since used that key with other arguments."
+        )
+        guard = "Guard a new call of the same step with patched()."
+        if self._steps.divergences.freezes:
+            self._has_lost_key = True
+            error = StepMismatch(
+                f"{problem} Check with the service which of the two calls had its effect, and make up for a "
+                f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
+                f"cancel it, which runs its compensations. {guard}"
+            )
+            raise self._calls.request_stop(self._calls.mismatch(error, problem))
+        self._steps.divergences.warn(problem, f"Check whether each had its effect once. {guard}")
+
+    def _must_store_key(self) -> bool:
         is_running = self._run.is_active and not self._has_returned
-        return is_running and not self._calls.keys.is_stored(self._claim)
+        return is_running and not self._calls.keys.is_stored(self._key_record)
 
-    def _store_claim(self) -> None:
-        if self._must_store_claim():
-            with self._run.uninterrupted():
-                self._calls.keys.store(self._claim, self._outer.parents)
+    def _store_key(self) -> str | None:
+        if not self._must_store_key():
+            return None
+        with self._run.uninterrupted():
+            return self._calls.keys.store(self._key_record, self._outer.parents)
+
+    def _store_key_in_advance(self) -> None:
+        self._unused_record = self._store_key()
+
+    def _mark_key_unused(self) -> None:
+        """After a failed attempt that did not ask for its key, keep the record from making ``patched()`` false."""
+        name, self._unused_record = self._unused_record, None
+        if name and self._run.is_active:
+            with suppress(LeaseLost, Unavailable), self._run.uninterrupted():  # Keep the step's own error.
+                self._calls.keys.mark_unused(self._key_record, name, self._outer.parents)
 
     def _check_history(self) -> None:
         """Stop the job if an earlier run made another call at this position, and report lesser differences."""
@@ -512,6 +561,8 @@ class StepCall:
         return self._history.steps.keys().isdisjoint(records) and self._policy.has_default_attempts
 
     def _note_return(self, started_at: datetime) -> None:
+        if self._has_lost_key:  # The function has caught the mismatch, so its result must not be recorded.
+            self._calls.check_stop()
         self._has_returned = True
         duration = self._attempt.services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)

@@ -13,7 +13,7 @@ from django_belay.engine.durable.cleanup import compensations, known_steps, stor
 from django_belay.engine.durable.cleanup.compensations import RESULT
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
-from django_belay.records.call_keys import CLAIM_KEY, KeyClaim, read_claim
+from django_belay.records.call_keys import KEY_FIELD, KeyRecord, read_key_record
 from django_belay.records.compensations import (
     SAME_KEY,
     Unfinished,
@@ -62,7 +62,7 @@ def declare(
     definition: StepDefinition,
     header: Header,
     arguments: Mapping[str, Any],
-    claim: KeyClaim,
+    key_record: KeyRecord,
 ) -> Step | None:
     """Store the undo of a call that is about to run, unless an earlier attempt has. This blocks.
 
@@ -101,7 +101,7 @@ def declare(
                 "arguments": compensations.encrypt(attempt, input, data),
                 "undoes": definition.name,
                 "unfinished": _get_policy(definition).value,
-                CLAIM_KEY: list(claim),
+                KEY_FIELD: list(key_record),
             }
             if earlier and (is_first or (is_equal and not has_other_arguments(earlier))):
                 value[SAME_KEY] = True
@@ -109,8 +109,8 @@ def declare(
             compensations.write(attempt, version, value, header.parents)
             # An attempt that has lost its lease may have taken this version, to say that it had no effect.
             declaration = steps.history.steps[version]
-            if read_claim(declaration) == claim:
-                attempt.calls.keys.note_stored(claim)
+            if read_key_record(declaration) == key_record:
+                attempt.calls.keys.note_stored(key_record)
             if not _had_no_effect(declaration, definition):
                 return declaration if is_first else None
 
