@@ -210,6 +210,48 @@ def test_real_failure_is_still_undone():
     assert (handle.state, done) == ("failed", ["charge", "ship", "refund"])
 
 
+def reads_missing_setting(ctx):
+    throw(AttributeError())
+
+
+def misreads_result(ctx):
+    charge()["id"]
+
+
+@pytest.mark.parametrize("new", [reads_missing_setting, misreads_result])
+def test_release_that_raises_before_the_recorded_calls_is_a_mismatch(new):
+    handle = break_job(new=new)
+    assert (handle.state, done) == ("paused", ["charge"])
+    assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
+
+
+def test_exception_after_the_recorded_calls_is_a_real_failure():
+    def declined(ctx):
+        buy(ctx)
+        raise LookupError
+
+    assert (break_job(declined, declined).state, done) == ("failed", ["charge", "ship", "refund"])
+
+
+def test_exception_beside_a_task_that_got_further_is_a_real_failure():
+    async def function(ctx):
+        async def reject():
+            if ctx.attempt == 1:
+                await shipped.wait()
+            raise LookupError
+
+        async def ship():
+            await ado("pack")
+            await ado("ship")
+            shipped.set()
+
+        shipped = asyncio.Event()
+        await asyncio.gather(reject(), ship())
+
+    handle = deploy(function).enqueue()
+    assert (run_all(), handle.refresh().state) == ([], "failed")
+
+
 @pytest.mark.parametrize(("new", "error"), [(changed, StepMismatch), (lambda ctx: None, ReplayDiverged)])
 def test_drain_raises_the_error_that_froze_a_job(new, error):
     handle = start(buy, max_attempts=1)

@@ -252,6 +252,8 @@ class Calls:
                 self._end_suspended(error, bool(parked_on))
             elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
                 self.cleanup.mark(UNDONE, asdict(handlers.describe(self, error)))
+            elif isinstance(error, Exception) and not self._run.definition.extension:
+                path_checks.check_error(self, error)
             self.backoffs.end(error, parked_on)
         self._save_divergences()
 

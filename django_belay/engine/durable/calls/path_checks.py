@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import Job
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.exceptions import Snooze
@@ -57,6 +58,20 @@ def check_return(calls: Calls, job: Job) -> None:
         calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
     elif not calls.background:
         _check_patches(calls)
+
+
+def check_error(calls: Calls, error: Exception) -> None:
+    """Treat an exception from the job's own code as a mismatch, if an earlier run got past that code.
+
+    Other tasks may have recorded calls after a real failure, so the rule does not apply to a job that has any.
+    """
+    if calls.root.tasks or calls.cleanup.is_cleanup_job or calls.cleanup.is_requested or step_field(error):
+        return
+    if call := calls.history.find_unreached() or _find_skipped_wait(calls):
+        difference = (
+            f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached."
+        )
+        calls.steps.divergences.mark(error, difference)
 
 
 def _check_patches(calls: Calls) -> None:
