@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Any, ClassVar, Final, NoReturn
+from typing import Any, ClassVar, Final, NoReturn, Self
 
 from django.apps import apps
 from django.db import IntegrityError, models
@@ -170,7 +170,7 @@ class JobQuerySet(ReadOnlyQuerySet):
         """Return frozen jobs."""
         return self.filter(state="paused")
 
-    def mismatched(self) -> JobQuerySet:
+    def mismatched(self) -> Self:
         """Return the jobs that are frozen because their code doesn't match their step history."""
         return self.filter(state="paused", await_scope__startswith=MISMATCH_SCOPE)
 
