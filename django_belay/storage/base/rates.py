@@ -25,6 +25,10 @@ class RateStorage(Protocol):
     ) -> Refusal | None:
         """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason."""
 
+    @write(repeatable=True)
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        """Delete a ticket, if it is stored."""
+
     @read()
     def has_step_lines(self) -> bool:
         """Return whether parked jobs can be woken, which a journal owner of 1.2 cannot do."""

@@ -47,3 +47,6 @@ class RateMixin(StoreMixin):
             for expiries, counts, ahead, paused_until in rows
         ]
         return join_refusals(parts)
+
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        self.session.run("drop_step_ticket", {"ticket_bucket": limit.ticket_bucket, "ticket": ticket})

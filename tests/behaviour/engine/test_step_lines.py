@@ -7,14 +7,17 @@ from datetime import timedelta
 import pytest
 
 from django_belay import step
+from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Freeze, Reschedule, Unfreeze
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
 from django_belay.records.reserved import LINE_SCOPE
+from django_belay.records.slices import to_ms
 from django_belay.records.step_lines import get_scope
-from django_belay.storage.base import ClaimRound, Demand, waking
+from django_belay.storage.base import ClaimRound, Demand, NewStep, waking
+from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.workbench import Workbench, claim_unlimited
 
 CYCLE = timedelta(seconds=64)
@@ -106,6 +109,23 @@ def test_new_job_does_not_take_the_unit_of_a_woken_one(site):
     site.clock.advance(0.01)
     site.add("new", priority=-1)
     assert site.calls == ["parked", "parked"]
+
+
+def test_woken_job_does_not_wait_for_one_that_has_yet_to_start(site):
+    start = site.clock.now().replace(microsecond=0)
+    site.deploy(3)
+    site.clock.advance(0.6)
+    site.add("third")
+    site.add("a", 2)
+    site.add("b", queue="other")
+    site.calls.clear()
+    site.clock.set(start + timedelta(seconds=63.5))  # Two units are free, and the third soon will be.
+    waker.wake_due(site.bench.services)
+    site.bench.services = replace(site.bench.services, skips_backoffs=False)
+    site.bench.hook()
+    site.bench.services.held_slots.on_held = lambda: pytest.fail("It left a unit idle.")
+    site.work(["default"])
+    assert site.calls == ["a", "a"]
 
 
 def test_cancelled_backlog_delays_nobody(site, monkeypatch):
@@ -200,3 +220,22 @@ def test_job_that_no_longer_waits_is_not_woken(site):
     site.clock.advance(10)
     site.work()
     assert (site.serve(), site.store.get_job(job_id).attempt) == ([[]], 1)
+
+
+def test_job_that_an_earlier_release_booked_joins_the_line(site):
+    until = site.clock.now() + CYCLE / 2
+    job_id = site.bench.add(input={"name": "booked"}, ready_at=until)
+    place = {"rate": "api", "booking": "x:2/60", "call": "call#1", "ticket": None, "until": to_ms(until)}
+    record = NewStep(name="$throttled:call#1:1", value=envelope.encode(place))
+    site.store.put_step(job_id, record, now=site.clock.now())
+    site.clock.set(until)
+    site.work()
+    assert (site.runs, site.serve()) == (1, [["booked"]])
+
+
+def test_jobs_wake_themselves_while_the_journal_has_an_older_owner(remote_store, clock, monkeypatch):
+    for name in ("has_step_lines", "join_step_line", "list_step_lines", "wake_step_waiters"):
+        monkeypatch.delitem(dispatcher.OPERATIONS, name)
+    site = Site(remote_store, clock)
+    site.add("a", 3)
+    assert site.serve(2) == [["a", "a"], ["a"]]

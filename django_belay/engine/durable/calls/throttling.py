@@ -28,7 +28,6 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
-from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.job import Job
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.history.index import History
@@ -58,6 +57,9 @@ RENEWAL = timedelta(seconds=1)
 #: A parked job that nothing wakes asks again this long after the limit has room. After that it waits much longer,
 #: so that the jobs of a long backlog run no more often than those of a short one.
 FIRST_FALLBACK, LATER_FALLBACK = timedelta(minutes=45), timedelta(days=1)
+#: Woken jobs are claimed in any order. One that is running moves its ticket this far ahead, so that it does not keep
+#: its slot and leave a unit idle for one that has yet to start.
+HEAD_START = 2 * LEAD
 #: While nobody is parked, each level of priority up to this many moves a ticket by a minute.
 MAX_PRIORITY = 1_000
 #: A pause is limited to this or the period, in case a header was misread.
@@ -310,14 +312,18 @@ class Throttle:
         if self._services.skips_backoffs:
             self._is_exempt = True
             return None
-        if not (is_woken or must_stay):
+        ticket = self._ticket
+        if usage.ticket is not None and refusal.ahead:
+            ticket = make_ticket(self._attempt.run.job.id, get_ticket_time(usage.ticket) - HEAD_START)
+        elif not (is_woken or must_stay):
             if self._must_give_way(is_in_turn):
                 self._park()
-            if (ticket := self._make_ticket()) != self._ticket:
-                with self._attempt.run.engine():
-                    self._add(self._limit.ticket_bucket, self._ticket, -MAX_COUNT)
-                self._ticket = ticket
-                return None
+            ticket = self._make_ticket()
+        if ticket != self._ticket:
+            with self._attempt.run.engine():
+                self._attempt.write(self._services.storage.drop_step_ticket, self._limit, self._ticket)
+            self._ticket = ticket
+            return None
         hold = Hold(can_park=not must_stay, served=usage.served, since=get_ticket_time(self._ticket))
         return StepWait(self._attempt, min(until, now + RENEWAL), hold)
 

@@ -98,6 +98,10 @@ class OlderOwnerFallbacks(JournalOperations):
             _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
             return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
 
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        with suppress(UnknownOperation):  # It expires within seconds.
+            super().drop_step_ticket(limit, ticket, now=now)
+
     def has_step_lines(self) -> bool:
         try:
             return super().has_step_lines()

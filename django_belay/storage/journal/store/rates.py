@@ -67,6 +67,10 @@ class RateOperations(Operations):
         refusal = self.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
         return list(refusal.parts) if isinstance(refusal, JointRefusal) else [refusal] if refusal else []
 
+    @atomic("debit_rate")
+    def drop_step_ticket(self, txn: Transaction, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        delete_ticket(txn, limit, ticket)
+
     @write(repeatable=True)
     @atomic("debit_rate")
     def book_turn(
