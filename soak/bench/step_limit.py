@@ -1,6 +1,7 @@
 """Measure the cost of a call under a step's rate limit, while many one-call jobs of a fair queue wait for it.
 
-A worker first parks the whole backlog under a limit of one call a day. Another then serves it under a higher limit.
+A worker parks the first jobs under a limit of one call a day. To save time, the jobs that will not be reached join
+the line without running. Another worker then serves the backlog under a higher limit.
 If the server preloads pg_stat_statements, the costs are split by statement.
 """
 
@@ -14,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import psutil
@@ -58,12 +60,39 @@ def read_cpu_s() -> float:
     return sum(sum(child.cpu_times()[:2]) for child in psutil.Process().children(recursive=True))
 
 
+def extend_line(numbers: range, tenants: int) -> None:
+    from django_belay.contract.job import NewJob
+    from django_belay.db import storage_for_client
+    from django_belay.records import step_lines
+    from django_belay.records.slices import hash_key
+    from django_belay.records.step_limits import StepLimit
+    from soak.bench.limited_jobs import limited
+
+    storage, now = (
+        storage_for_client().storage,
+        datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1),
+    )
+    limit = StepLimit(name="bench", allowed=1, period_s=86_400, key_hash=hash_key(""))
+    until = now + timedelta(days=1)
+    inputs = [{"tenant": number % tenants, "number": number} for number in numbers]
+    jobs = [NewJob(kind=limited.kind, queue="bench", input=one, ready_at=until) for one in inputs]
+    for one, inserted in zip(inputs, storage.insert_jobs(jobs, now=now), strict=True):
+        lane = step_lines.get_lane(limit.key_hash, "bench", 0, str(one["tenant"]))
+        name, waiter = (
+            step_lines.get_waiter_name(lane, now, inserted.job_id),
+            step_lines.build_waiter(until, None, 1),
+        )
+        storage.join_step_line(limit, name, waiter, ticket=0, due_at=until, now=now)
+
+
 def measure(args: argparse.Namespace, dsn: str | None, stack: ExitStack) -> None:
     from soak.bench.limited_jobs import limited
 
-    limited.enqueue_many([{"tenant": number % args.tenants, "number": number} for number in range(args.jobs)])
+    reached = min(((args.skip + args.calls + 2 * args.rate) // args.tenants + 1) * args.tenants, args.jobs)
+    limited.enqueue_many([{"tenant": number % args.tenants, "number": number} for number in range(reached)])
     with worker("1/d") as until:
-        until(lambda: len(read_log("run")) >= args.jobs)
+        until(lambda: len(read_log("run")) >= reached)
+    extend_line(range(reached, args.jobs), args.tenants)
     meter = None
     if dsn:
         connection = stack.enter_context(psycopg.connect(dsn, autocommit=True))
@@ -102,9 +131,9 @@ def main() -> None:
     add("--storage", choices=["postgres", "journal"], default="postgres", help="the storage backend")
     add("--jobs", type=int, default=2_000, help="the size of the backlog")
     add("--tenants", type=int, default=1_000, help="the number of tenants")
-    add("--rate", type=int, default=40, help="the calls that the limit allows in a second")
+    add("--rate", type=int, default=20, help="the calls that the limit allows in a second")
     add("--skip", type=int, default=100, help="the calls before those that are measured")
-    add("--calls", type=int, default=800, help="the calls to measure")
+    add("--calls", type=int, default=500, help="the calls to measure")
     add("--top", type=int, default=6, help="the number of statements to list")
     add("--hold-snapshot", action="store_true", help="keep PostgreSQL from removing dead rows")
     add_postgres_option(parser)
