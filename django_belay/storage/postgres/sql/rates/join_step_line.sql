@@ -13,3 +13,4 @@ VALUES (%(line_scope)s::text, %(line)s::text, %(state)s::jsonb, %(now)s::timesta
 ON CONFLICT (scope, name) DO UPDATE
    SET payload = s.payload || jsonb_build_object('due', excluded.payload -> 'due')
  WHERE s.payload -> 'due' > excluded.payload -> 'due'
+RETURNING s.name
