@@ -79,7 +79,7 @@ SQL = {
     "storage/journal/index/file.py:recreate_tables": "quoted table names read from the index itself",
     "storage/journal/state/projection.py:_connect": "a packaged SQL file",
     "storage/journal/state/projection.py:_execute": "packaged SQL files",
-    "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
+    "storage/postgres/listen.py:start_listening": "a channel name of letters, digits and underscores",
     "storage/postgres/schema.py:_apply": "packaged SQL files",
     "storage/postgres/schema.py:_build_concurrently": "packaged SQL files and their index names",
     "storage/postgres/schema.py:_needs_concurrent_build": "table names from packaged SQL files",

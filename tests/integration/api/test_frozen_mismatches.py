@@ -241,7 +241,8 @@ def test_exception_beside_a_task_that_got_further_is_a_real_failure():
             raise LookupError
 
         async def ship():
-            await ado("pack")
+            if ctx.attempt > 1:
+                await shipped.wait()  # This time, the other task fails first.
             await ado("ship")
             shipped.set()
 
