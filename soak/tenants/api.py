@@ -34,11 +34,18 @@ _processes = multiprocessing.get_context("spawn")
 
 
 class Api:
-    """Decides the responses. The driver's process shares ``is_down`` and ``is_ending`` with the server's."""
+    """Decides the responses. The driver's process shares the public attributes with the server's.
+
+    Attributes:
+        pause_s: Once this is set, the API refuses requests for so long, starting with the next one.
+    """
 
     def __init__(self, options: Options) -> None:
         self.is_down = _processes.RawValue("b", False)
         self.is_ending = _processes.RawValue("b", False)
+        self.rate = _processes.RawValue("i", options.rate)
+        self.pause_s = _processes.RawValue("d", 0)
+        self._paused_until = 0.0
         self._options = options
         self._admitted: defaultdict[int | None, list[float]] = defaultdict(list)
         self._last_pages: dict[int, int] = {}
@@ -48,9 +55,13 @@ class Api:
         options = self._options
         times = self._admitted[options.get_key(tenant)]
         window = times[bisect_right(times, at - options.period) : bisect_right(times, at)]
-        if len(window) >= options.rate:
+        if len(window) >= self.rate.value:
             return Request(at, tenant, page, 429), math.ceil(window[0] + options.period - at)
         insort(times, at)
+        if self.pause_s.value and not self._paused_until:
+            self._paused_until = at + self.pause_s.value
+        if at < self._paused_until:
+            return Request(at, tenant, page, 429), math.ceil(self._paused_until - at)
         if self.is_down.value:
             return Request(at, tenant, page, 503), 0
         if tenant >= options.tenants:

@@ -110,7 +110,7 @@ def _check_limit(seen: Observations) -> tuple[bool, str]:
         for number, at in enumerate(times, 1)
     ]
     peak, statuses = max(counts, default=0), Counter(request.status for request in seen.requests)
-    text = f"at most {peak} of {options.rate} requests in {options.period} s; {_describe_counts(statuses)}"
+    text = f"at most {peak} of {options.rate} requests in {options.period} s; {describe_counts(statuses)}"
     return 0 < peak <= options.rate, text
 
 
@@ -122,7 +122,7 @@ def _check_allowance(seen: Observations) -> tuple[bool, str]:
 
 def _check_jobs(seen: Observations) -> tuple[bool, str]:
     states = Counter(job.state for job in seen.jobs)
-    return set(states) == {"succeeded"}, _describe_counts(states)
+    return set(states) == {"succeeded"}, describe_counts(states)
 
 
 def _check_pages(seen: Observations) -> tuple[bool, str]:
@@ -155,14 +155,14 @@ def _check_problem(seen: Observations) -> tuple[bool, str]:
 
 def _check_starts(jobs: Sequence[JobRecord]) -> tuple[bool, str]:
     delays = [job.runs[0].at - job.enqueued_at if job.runs else math.inf for job in jobs]
-    return _get_percentile(delays, 95) <= MAX_START_S, f"time to start: {_describe_delays(delays)}"
+    return _get_percentile(delays, 95) <= MAX_START_S, f"time to start: {describe_delays(delays)}"
 
 
 def describe_metrics(seen: Observations) -> Iterator[str]:
     """Yield the measurements that have no target."""
     first = {request.tenant: request.at for request in reversed(seen.requests)}
     delays = [first.get(job.tenant, math.inf) - job.enqueued_at for job in seen.new_jobs]
-    yield f"New tenants' time to their first request: {_describe_delays(delays)}"
+    yield f"New tenants' time to their first request: {describe_delays(delays)}"
 
     served = seen.served
     pages = [[request.at for request in served if request.tenant == job.tenant] for job in seen.busy_jobs]
@@ -176,7 +176,7 @@ def describe_metrics(seen: Observations) -> Iterator[str]:
     drain = (seen.busy[1], max([seen.busy[1], *(at for times in pages for at in times)]))
     yield f"Allowance used during the backoffs after the outage: {_describe_use(seen, (seen.outage[1], seen.recovered_at))}"
     yield f"Allowance used while the imports finished: {_describe_use(seen, drain)}"
-    yield f"Problems reported: {_describe_counts(Counter(key for keys in seen.problems.values() for key in keys))}"
+    yield f"Problems reported: {describe_counts(Counter(key for keys in seen.problems.values() for key in keys))}"
 
 
 def _find_longest_gap(times: Sequence[float], period: Period) -> float:
@@ -188,7 +188,7 @@ def _get_percentile(values: Sequence[float], percent: int) -> float:
     return sorted(values)[math.ceil(len(values) * percent / 100) - 1] if values else math.inf
 
 
-def _describe_delays(delays: Sequence[float]) -> str:
+def describe_delays(delays: Sequence[float]) -> str:
     median, high, longest = (_get_percentile(delays, percent) for percent in (50, 95, 100))
     return f"median {median:.2f} s, p95 {high:.2f} s, longest {longest:.2f} s ({len(delays)} jobs)"
 
@@ -197,5 +197,5 @@ def _describe_use(seen: Observations, period: Period) -> str:
     return f"{seen.get_use(period):.1%} for {period[1] - period[0]:.0f} s"
 
 
-def _describe_counts(counts: Counter) -> str:
+def describe_counts(counts: Counter) -> str:
     return ", ".join(f"{count} × {name}" for name, count in sorted(counts.items())) or "none"

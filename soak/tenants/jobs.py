@@ -1,4 +1,4 @@
-"""The importers and the unrelated job. Each logs its runs, including replays."""
+"""The importers, the jobs with one call and the unrelated job. Each logs its runs, including replays."""
 
 from __future__ import annotations
 
@@ -83,6 +83,18 @@ async def aimport_pages(ctx: AsyncJobContext, tenant: int) -> list[list[int]]:
         items.append(page["item"])
         if page["is_last"]:
             return items
+
+
+@job
+def call_once(ctx: JobContext, tenant: int, number: int) -> None:
+    log_run(ctx)
+    fetch_page(tenant, number)
+
+
+@job
+async def acall_once(ctx: AsyncJobContext, tenant: int, number: int) -> None:
+    log_run(ctx)
+    await afetch_page(tenant, number)
 
 
 @job

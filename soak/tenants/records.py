@@ -7,6 +7,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TypeVar
 
+#: The second release's limit is this many times the first's.
+RAISE_FACTOR = 2
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:

@@ -11,24 +11,20 @@ from pathlib import Path
 
 from django_belay import JobHandle, client
 from django_belay.contract.state import State
-from django_belay.db import storage_for_client
 from django_belay.problems import find_problems
 from django_belay.records.reserved import RETRY
-from soak.owners import find_owner
 from soak.tenants import jobs
 from soak.tenants.api import Api
 from soak.tenants.checks import JobRecord, Observations
 from soak.tenants.records import Options, Request, Run, read
+from soak.tenants.site import TIMEOUT_S, kill_worker
 from soak.workers import WorkerPool
 
-WORKERS = 2
 #: The time between unrelated jobs. It is not a factor of a second, so they arrive in all parts of a period.
 TICK_S = 0.47
 NEW_TENANT_TICKS = 9
 PROBLEM_TICKS = 2
 PROGRESS_TICKS = 20
-#: How long to wait for workers to start, and for jobs to resume or finish.
-TIMEOUT_S = 180
 
 
 class Scenario:
@@ -44,13 +40,12 @@ class Scenario:
 
     def run(self) -> Observations:
         options = self._options
-        self._wait_for_workers()
         self._started_at = time.time()
         for _ in range(options.tenants):
             self._add_tenant()
         self._run_phase("importing", options.phase)
         killed_at = time.time()
-        self._kill_worker()
+        kill_worker(self._workers, self._directory)
         self._run_phase("after a kill", options.phase)
 
         down_at = time.time()
@@ -76,14 +71,6 @@ class Scenario:
             problems=self._problems,
         )
 
-    def _wait_for_workers(self) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
-        while len(storage_for_client().storage.list_nodes()) < WORKERS:
-            self._workers.restart_exited()
-            if self._workers.starts > WORKERS or time.monotonic() > deadline:
-                raise RuntimeError("The workers did not start. Use --keep to save their logs.")
-            time.sleep(0.2)
-
     def _run_phase(self, name: str, seconds: float, until: Callable[[], bool] = lambda: False) -> None:
         self._show_progress(name)
         deadline = time.monotonic() + seconds
@@ -100,15 +87,6 @@ class Scenario:
             if self._ticks % PROGRESS_TICKS == 0:
                 self._show_progress(name)
             time.sleep(TICK_S)
-
-    def _kill_worker(self) -> None:
-        """Kill the worker that owns the journal if there is one, because its successor must keep the limit."""
-        journal = self._directory / "belay"
-        owner = find_owner(journal) if journal.exists() else None
-        if owner is not None and self._workers.kill_group(owner):
-            print("Whole worker killed, with the journal owner")
-        else:
-            print(self._workers.kill())
 
     def _add_tenant(self) -> None:
         tenant, now = self._tenants, time.time()

@@ -1,0 +1,1 @@
+"""The tenants' soak test with a backlog of jobs that each make one call."""
