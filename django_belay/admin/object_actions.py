@@ -12,6 +12,7 @@ from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
+from django.db.models import Model
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
@@ -31,7 +32,7 @@ from .urls import link, page_url
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectAction:
-    """An admin action on a single queue or schedule.
+    """An admin action on a single queue, schedule or rate limit.
 
     Attributes:
         name: The identifier used in the URL.
@@ -66,10 +67,79 @@ def call_with_name(change: Callable[[str], object], message: Text) -> Callable[[
     return perform
 
 
-class NamedObjectAdmin(BelayModelAdmin):
-    """Base admin for objects that are identified by name and defined in settings or at runtime."""
+class ObjectActionAdmin(BelayModelAdmin):
+    """Base admin for pages that offer actions on named objects."""
 
     object_actions: ClassVar[Sequence[ObjectAction]] = ()
+
+    def get_action_url(self) -> URLPattern:
+        view = self.admin_site.admin_view(self.action_view)
+        # The name of the action parameter is public, because reverse() accepts it.
+        return path("<path:object_id>/do/<str:deed>/", view, name=f"belay_{self.opts.model_name}_do")
+
+    def get_logged_object(self, name: str) -> Model:
+        """Return the unsaved instance that stands for an object in the admin log."""
+        instance: Model = self.model(pk=name)
+        return instance
+
+    @method_decorator(transaction.non_atomic_requests)
+    def action_view(self, request: HttpRequest, object_id: str, deed: str) -> HttpResponse:
+        """Display the confirmation page for the action named in the URL, or run it once confirmed."""
+        action = next((item for item in self.object_actions if item.name == deed), None)
+        if action is None:
+            raise Http404
+        if not (has_perm(request, action.permission) and self.has_view_permission(request)):
+            raise PermissionDenied
+        name = unquote(object_id)
+        if request.method != "POST":
+            return HttpResponseRedirect(self.change_url(name))
+        is_confirmed = "sure" in request.POST
+        form = action.form(request.POST if is_confirmed else None)
+        if not is_confirmed or not form.is_valid():
+            title, back = action.title % {"name": sanitize(name)}, self.change_url(name)
+            return self.render_page(request, "confirm_one", title, action=action, form=form, back=back)
+        is_done = self.apply_change(
+            request,
+            name,
+            lambda: action.perform(name, form.cleaned_data),
+            log_message=lambda: str(action.log_message),
+        )
+        if is_done and action.redirect_to_list:
+            return HttpResponseRedirect(page_url(f"{self.opts.model_name}_changelist"))
+        return HttpResponseRedirect(self.change_url(name))
+
+    def apply_change(
+        self, request: HttpRequest, name: str, work: Callable[[], str], *, log_message: Callable[[], str]
+    ) -> bool:
+        """Call ``work``, log the change and show its message or error. Return whether it succeeded."""
+        try:
+            message = work()
+        except BelayError as error:
+            self.message_user(request, str(error), messages.ERROR)
+            return False
+        log_changes(request, [self.get_logged_object(name)], log_message)
+        with suppress(BelayError):  # The change succeeded even if the index is behind.
+            wait_for_index()
+        self.message_user(request, message)
+        return True
+
+    def change_url(self, name: str) -> str:
+        return page_url(f"{self.opts.model_name}_change", name)
+
+    def get_action_buttons(
+        self, request: HttpRequest, name: str, action_names: Sequence[str]
+    ) -> list[tuple[Text, str]]:
+        """Return the label and URL of each named action that the user has permission to run."""
+        return [
+            (action.label, page_url(f"{self.opts.model_name}_do", name, action.name))
+            for action in self.object_actions
+            if action.name in action_names and has_perm(request, action.permission)
+        ]
+
+
+class NamedObjectAdmin(ObjectActionAdmin):
+    """Base admin for objects that are identified by name and defined in settings or at runtime."""
+
     caption: ClassVar[Text]
 
     def get_list_rows(self) -> Iterable[tuple[str, dict[str, str]]]:
@@ -119,65 +189,8 @@ class NamedObjectAdmin(BelayModelAdmin):
         return self.edit(request, obj, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.action_view)
-        name = f"belay_{self.opts.model_name}_do"
-        # The name of the action parameter is public, because reverse() accepts it.
-        return [path("<path:object_id>/do/<str:deed>/", view, name=name), *super().get_urls()]
+        return [self.get_action_url(), *super().get_urls()]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Return an unsaved instance, so that the history view also works for objects without a row."""
         return None if "\0" in object_id else self.model(pk=object_id)
-
-    @method_decorator(transaction.non_atomic_requests)
-    def action_view(self, request: HttpRequest, object_id: str, deed: str) -> HttpResponse:
-        """Display the confirmation page for the action named in the URL, or run it once confirmed."""
-        action = next((item for item in self.object_actions if item.name == deed), None)
-        if action is None:
-            raise Http404
-        if not (has_perm(request, action.permission) and self.has_view_permission(request)):
-            raise PermissionDenied
-        name = unquote(object_id)
-        if request.method != "POST":
-            return HttpResponseRedirect(self.change_url(name))
-        is_confirmed = "sure" in request.POST
-        form = action.form(request.POST if is_confirmed else None)
-        if not is_confirmed or not form.is_valid():
-            title, back = action.title % {"name": sanitize(name)}, self.change_url(name)
-            return self.render_page(request, "confirm_one", title, action=action, form=form, back=back)
-        is_done = self.apply_change(
-            request,
-            name,
-            lambda: action.perform(name, form.cleaned_data),
-            log_message=lambda: str(action.log_message),
-        )
-        if is_done and action.redirect_to_list:
-            return HttpResponseRedirect(page_url(f"{self.opts.model_name}_changelist"))
-        return HttpResponseRedirect(self.change_url(name))
-
-    def apply_change(
-        self, request: HttpRequest, name: str, work: Callable[[], str], *, log_message: Callable[[], str]
-    ) -> bool:
-        """Call ``work``, log the change and show its message or error. Return whether it succeeded."""
-        try:
-            message = work()
-        except BelayError as error:
-            self.message_user(request, str(error), messages.ERROR)
-            return False
-        log_changes(request, [self.model(pk=name)], log_message)
-        with suppress(BelayError):  # The change succeeded even if the index is behind.
-            wait_for_index()
-        self.message_user(request, message)
-        return True
-
-    def change_url(self, name: str) -> str:
-        return page_url(f"{self.opts.model_name}_change", name)
-
-    def get_action_buttons(
-        self, request: HttpRequest, name: str, action_names: Sequence[str]
-    ) -> list[tuple[Text, str]]:
-        """Return the label and URL of each named action that the user has permission to run."""
-        return [
-            (action.label, page_url(f"{self.opts.model_name}_do", name, action.name))
-            for action in self.object_actions
-            if action.name in action_names and has_perm(request, action.permission)
-        ]

@@ -80,7 +80,7 @@ class BelayCollector(Collector):
             _up_metric(False),
             *_queue_metrics((), {}, now),
             *_worker_metrics((), None),
-            *_rate_metrics(()),
+            *_rate_metrics((), now),
             *storage,
         ]
 
@@ -107,7 +107,7 @@ def _read_families() -> list[Metric]:
         return [
             *_queue_metrics(stats, retrying, now),
             *_worker_metrics(workers, free),
-            *_rate_metrics(rates),
+            *_rate_metrics(rates, now),
             *_storage_metrics(storage.stats()),
         ]
     except BelayError:
@@ -160,7 +160,7 @@ def _worker_metrics(processes: Sequence[Worker], free: Mapping[str, int] | None)
     yield from (workers, slots, jobs_run)
 
 
-def _rate_metrics(rates: Iterable[RateUsage]) -> Iterator[Metric]:
+def _rate_metrics(rates: Iterable[RateUsage], now: datetime) -> Iterator[Metric]:
     waiting = GaugeMetricFamily(
         "belay_rate_waiting_jobs", "Number of jobs that wait for a step's rate limit.", labels=("rate",)
     )
@@ -169,10 +169,14 @@ def _rate_metrics(rates: Iterable[RateUsage]) -> Iterator[Metric]:
         "Time that a step's rate limit needs for its parked jobs.",
         labels=("rate",),
     )
+    pause = GaugeMetricFamily(
+        "belay_rate_pause_seconds", "Time until the last pause of a step's rate limit ends.", labels=("rate",)
+    )
     for usage in rates:
+        pause.add_metric((usage.name,), ((usage.paused_until or now) - now).total_seconds())
         waiting.add_metric((usage.name,), usage.waiting)
         backlog.add_metric((usage.name,), usage.backlog.total_seconds())
-    yield from (waiting, backlog)
+    yield from (waiting, backlog, pause)
 
 
 def _get_counter(stats: Mapping[str, Any], name: str) -> float:

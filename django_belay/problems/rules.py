@@ -29,7 +29,7 @@ from django_belay.records.step_history import split_report
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
 
-#: A due job that has waited this long is a problem.
+#: A due job that has waited this long is a problem. So is a pause of a step's rate limit with this long to go.
 LONG_WAIT: Final = timedelta(minutes=5)
 #: A step's rate limit that needs this long for its parked jobs, and more than one period, is a problem.
 LONG_BACKLOG: Final = timedelta(hours=1)
@@ -65,6 +65,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _unknown_kinds,
         _queues,
         _rate_backlogs,
+        _rate_pauses,
         _schedules,
         _storage,
     )
@@ -378,6 +379,27 @@ def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
             yield Problem(
                 f"rate-backlog:{usage.name}", "warning", text % {"name": _name(usage.name), **values}
             )
+
+
+def _rate_pauses(metrics: Metrics) -> Iterator[Problem]:
+    for usage in metrics.step_rates:
+        if usage.paused_until and usage.paused_until - metrics.now >= LONG_WAIT:
+            text = _(
+                "RetryAfter has paused rate limit %(name)s for another %(duration)s. "
+                "To lift the pause, run: %(command)s"
+            )
+            if usage.per_key:
+                text = _(
+                    "RetryAfter has paused keys of rate limit %(name)s for up to %(duration)s (%(count)s affected). "
+                    "To lift the pause, run: %(command)s"
+                )
+            message = text % {
+                "name": _name(usage.name),
+                "duration": format_duration(usage.paused_until - metrics.now),
+                "count": format_number(usage.paused_keys),
+                "command": f"belay_rate lift {processes.quote(usage.name)}",
+            }
+            yield Problem(f"rate-paused:{usage.name}", "warning", message)
 
 
 def _schedules(metrics: Metrics) -> Iterator[Problem]:

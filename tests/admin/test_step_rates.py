@@ -6,6 +6,8 @@ import json
 from datetime import timedelta
 
 import pytest
+from django.contrib.admin.models import LogEntry
+from django.contrib.admin.utils import quote
 from django.urls import reverse
 from prometheus_client import CollectorRegistry
 
@@ -13,11 +15,12 @@ from django_belay.contract.actions import Cancel
 from django_belay.contract.job import NewJob
 from django_belay.contrib.prometheus import BelayCollector
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.problems import find_problems
 from django_belay.records import step_lines
 from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 from django_belay.testing import override_belay
-from tests.admin.helpers import page_text
+from tests.admin.helpers import page_text, user_with
 from tests.admin.test_queue_keys import command
 from tests.integration.manual_worker import storage
 
@@ -50,6 +53,36 @@ def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
         wait_for_index(5)
         assert "Rate limit mail needs" not in command("belay_stats")
         assert registry.get_sample_value("belay_rate_waiting_jobs", {"rate": "mail"}) == 1
+
+
+@pytest.mark.parametrize("name", ["mail", "a/b <i>"])
+def test_long_pause_is_a_warning_until_an_operator_lifts_it(viewer, belay_clock, name):
+    now, registry = belay_clock.now(), CollectorRegistry()
+    registry.register(BelayCollector())
+    limit = StepLimit(name=name, allowed=10, period_s=1, key_hash=hash_key(""))
+    operator = user_with("view_job", "change_queue", name="operator")
+    url = reverse("admin:belay_overview_do", args=[quote(name), "lift"])
+    with override_belay(RATES={name: "10/s"}):
+        for minutes, expected in (4, []), (120, [(f"rate-paused:{name}", "warning")]):
+            storage().debit_counters([(limit.pause_bucket, to_ms(now) + minutes * 60_000, 1)], now=now)
+            wait_for_index(5)
+            assert [(problem.key, problem.level) for problem in find_problems()] == expected
+        assert f"Warning: RetryAfter has paused rate limit {name} for another 2 h." in command("belay_stats")
+        assert registry.get_sample_value("belay_rate_pause_seconds", {"rate": name}) == pytest.approx(
+            7200, abs=1
+        )
+        assert "RetryAfter has paused" in page_text(viewer.get(OVERVIEW))
+        assert [url in client.get(OVERVIEW).content.decode() for client in (viewer, operator)] == [
+            False,
+            True,
+        ]
+        assert viewer.post(url, {"sure": "1"}).status_code == 403
+        assert "Lift the pause of rate limit" in operator.post(url).content.decode()
+        assert find_problems()
+        text = page_text(operator.post(url, {"sure": "1"}, follow=True))
+        assert ("Pause lifted." in text, "Lift pause" in text, find_problems()) == (True, False, [])
+    assert LogEntry.objects.get().object_repr == f"Rate limit {name}"
+    assert "is not in BELAY" in page_text(operator.post(url, {"sure": "1"}, follow=True))
 
 
 def test_nothing_is_shown_without_rates(viewer):

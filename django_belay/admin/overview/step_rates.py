@@ -2,32 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
+from typing import Final
 
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_belay._api.formatting import format_duration, format_number
+from django_belay._api.step_rates import lift_pause
 from django_belay.admin.formatting import time_tag, tone_badge
+from django_belay.admin.object_actions import ObjectAction, call_with_name
 from django_belay.admin.payload import sanitize
 from django_belay.contract.admission import Rate
 from django_belay.explanation.times import format_relative
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.step_rates import RateUsage
 
+RATE_ACTIONS: Final = (
+    ObjectAction(
+        name="lift",
+        label=gettext_lazy("Lift pause"),
+        permission="change_queue",
+        title=gettext_lazy("Lift the pause of rate limit %(name)s"),
+        description=gettext_lazy(
+            "The waiting jobs of all keys will continue. A job that raised RetryAfter keeps its own delay "
+            "unless you reschedule it."
+        ),
+        perform=call_with_name(lift_pause, gettext_lazy("Pause lifted.")),
+        log_message=gettext_lazy("Pause lifted."),
+    ),
+)
 
-def get_rate_rows(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
+
+def get_rate_rows(
+    metrics: Metrics, render_buttons: Callable[[str, Sequence[str]], str]
+) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a row of ``table.html`` for each limit in ``RATES``."""
     now = metrics.now
     for usage in metrics.step_rates:
+        buttons = render_buttons(usage.name, ["lift"]) if usage.paused_keys else ""
         cells = {
             _("Calls"): format_html_join(
                 "", "<div>{}</div> ", ([_render_calls(*one)] for one in usage.used.items())
             ),
             _("Waiting callers"): format_number(usage.waiting),
             _("Backlog"): format_duration(usage.backlog) if usage.backlog else "-",
-            _("Pause ends"): _render_time(usage.paused_until, now),
+            _("Pause ends"): format_html("{}{}", _render_time(usage.paused_until, now), buttons),
         }
         yield format_html("{} {}", sanitize(usage.name), _render_badge(usage)), cells
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final
+from functools import partial
+from typing import Any, ClassVar, Final
 
 from django.db import transaction
 from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
+from django.middleware.csrf import get_token
 from django.template.defaultfilters import filesizeformat
+from django.template.loader import render_to_string
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
@@ -31,6 +34,7 @@ from django_belay.admin.formatting import (
     time_tag,
     tone_badge,
 )
+from django_belay.admin.object_actions import ObjectActionAdmin
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
@@ -42,14 +46,14 @@ from django_belay.inspection.recent import (
     recent_spend,
     recent_spenders,
 )
-from django_belay.models import Job
+from django_belay.models import Job, Overview
 from django_belay.problems.base import Link, Problem
 from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.schedules import Schedule
 
 from .queues import LEVEL_TONES, QueueTable
-from .step_rates import get_rate_rows
+from .step_rates import RATE_ACTIONS, get_rate_rows
 
 HOUR: Final = timedelta(hours=1)
 #: Maximum number of schedules in the overview. The schedule list shows all of them.
@@ -62,8 +66,10 @@ VISIBLE_QUEUES: Final = 50
 Context = dict[str, Any]
 
 
-class OverviewAdmin(PageAdmin):
+class OverviewAdmin(PageAdmin, ObjectActionAdmin):
     """Admin for the overview page, which refreshes automatically if JavaScript is enabled."""
+
+    object_actions: ClassVar = RATE_ACTIONS
 
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(self.overview_view)
@@ -71,7 +77,14 @@ class OverviewAdmin(PageAdmin):
             path("", view, name="belay_overview"),
             path("", view, name="belay_overview_changelist"),  # The admin index links to this name.
             path("part/", self.admin_site.admin_view(self.fragment_view), name="belay_overview_part"),
+            self.get_action_url(),
         ]
+
+    def change_url(self, name: str) -> str:
+        return page_url("overview")
+
+    def get_logged_object(self, name: str) -> Overview:
+        return Overview(pk=name, kind="Rate limit")
 
     @method_decorator(transaction.non_atomic_requests)  # The page must render even after a storage error.
     def overview_view(self, request: HttpRequest) -> HttpResponse:
@@ -82,6 +95,11 @@ class OverviewAdmin(PageAdmin):
         """Return the fragment of the page that follow.js refreshes."""
         context = {**self._context(request), "is_fragment": True, "navigation": self.get_navigation(request)}
         return TemplateResponse(request, "django_belay/admin/overview_part.html", context)
+
+    def _render_buttons(self, request: HttpRequest, name: str, action_names: Sequence[str]) -> str:
+        buttons = self.get_action_buttons(request, name, action_names)
+        context = {"action_buttons": buttons, "csrf_token": get_token(request)} if buttons else {}
+        return render_to_string("django_belay/admin/offers.html", context)
 
     def _context(self, request: HttpRequest) -> dict[str, Any]:
         self.require_view_permission(request)
@@ -100,7 +118,7 @@ class OverviewAdmin(PageAdmin):
             "queue_count": len(table.queues),
             "queue_numbers": table.numeric_columns,
             "legend": _legend(outcomes) if outcomes.queues else "",
-            "rates": list(get_rate_rows(metrics)),
+            "rates": list(get_rate_rows(metrics, partial(self._render_buttons, request))),
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
             "schedules": list(_schedules(request, metrics)),

@@ -29,6 +29,10 @@ class RateStorage(Protocol):
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         """Delete a ticket, if it is stored."""
 
+    @write(repeatable=True)
+    def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
+        """End the pauses whose buckets start with ``prefix``, and return the number of those buckets."""
+
     @read()
     def has_step_lines(self) -> bool:
         """Return whether parked jobs can be woken, which a journal owner of 1.2 cannot do."""

@@ -50,3 +50,6 @@ class RateMixin(StoreMixin):
 
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         self.session.run("drop_step_ticket", {"ticket_bucket": limit.ticket_bucket, "ticket": ticket})
+
+    def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
+        return len(set(self.session.run("lift_step_pauses", {"prefix": prefix, "now_ms": to_ms(now)})))

@@ -1,6 +1,7 @@
 """``@step(rate=...)``, and the other limits that the retries of steps observe."""
 
 import asyncio
+import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -9,7 +10,7 @@ from io import StringIO
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_belay import conf, step, steps
@@ -162,6 +163,34 @@ def test_retry_after_holds_back_the_other_callers(clock, delay, pause, attempts)
     assert (done, starts[1] - starts[0]) == (["south", "north"], timedelta(seconds=pause))
 
 
+@pytest.mark.needs_owner
+def test_lifting_a_pause_wakes_the_jobs_of_every_key_within_the_limit(clock):
+    @step(rate="shop", rate_key="shop")
+    def rejected(shop):
+        raise RetryAfter(7200)
+
+    def lift(*arguments):
+        call_command("belay_rate", "lift", *arguments, stdout=(output := StringIO()))
+        return output.getvalue().strip()
+
+    shops = [{"shop": shop} for shop in ("north", "south")]
+    deploy(lambda shop: rejected(shop), kind="programs.rejected", max_attempts=1).enqueue_many(shops)
+    deploy(lambda shop: limited("shop", rate_key="shop")(shop, shop)).enqueue_many(shops * 2)
+    drain()
+    clock.advance(2 * MINUTE)
+    assert lift("crm") == "Rate limit 'crm' is not paused."
+    assert lift("shop", "--dry-run") == "Pause of rate limit 'shop' would be lifted."
+    assert (drain().counts, done) == ({}, [])
+    assert json.loads(lift("shop", "--format=json")) == {"rate": "shop", "what": "lifted", "keys": 2}
+    wait_for_index()
+    assert Job.objects.filter(state="ready", ready_at__lte=clock.now()).count() == 2
+    drain(with_scheduled=True)
+    assert sorted(done) == ["north", "north", "south", "south"]
+    assert MINUTE < starts[-1] - starts[0] < 2 * MINUTE
+    with pytest.raises(CommandError, match="Did you mean 'shop'"):
+        lift("shops")
+
+
 @pytest.mark.parametrize("delay_s", [30, 90])
 def test_late_start_is_counted_when_it_happens(clock, monkeypatch, delay_s):
     take_unit, delays = Throttle._take_unit, [delay_s]
@@ -177,7 +206,7 @@ def test_late_start_is_counted_when_it_happens(clock, monkeypatch, delay_s):
 
 
 @pytest.mark.parametrize("delay_s", [0, 30, 90])
-def test_each_quota_of_a_list_holds(clock, monkeypatch, delay_s):
+def test_each_quota_of_a_list_holds_and_is_used_in_full(clock, monkeypatch, delay_s):
     take_unit, delays = Throttle._take_unit, [delay_s]
 
     def take_slowly(self, *, now):
@@ -189,7 +218,8 @@ def test_each_quota_of_a_list_holds(clock, monkeypatch, delay_s):
         deploy(lambda: [limited()(page) for page in range(7)]).enqueue()
         assert drain(with_scheduled=True).counts["succeeded"] == 1
     assert min(late - early for early, late in zip(starts, starts[2:], strict=False)) > MINUTE
-    assert starts[5] - starts[0] > 60 * MINUTE
+    assert starts[4] - starts[0] < 5 * MINUTE
+    assert 60 * MINUTE < starts[5] - starts[0] < 65 * MINUTE
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,17 @@ class RateOperations(Operations):
         delete_ticket(txn, limit, ticket)
         return None
 
+    @atomic("debit_rate")
+    def lift_step_pauses(self, txn: Transaction, prefix: str, *, now: datetime) -> int:
+        pauses = {
+            key: row["bucket"]
+            for key, row in txn.table("rate")
+            if row["bucket"].startswith(prefix) and row["window_start"] > txn.now_ms
+        }
+        for key in pauses:
+            txn.drop("rate", key)
+        return len(set(pauses.values()))
+
     @write(repeatable=True)
     def take_step_units(
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
