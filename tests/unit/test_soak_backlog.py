@@ -1,35 +1,84 @@
-"""The soak test's pause while the workers are behind."""
+"""Each check of the soak test with a backlog of one-call jobs detects its fault."""
 
-import random
+from dataclasses import replace
 
 import pytest
 
-from soak.backlog import MAX_UNFINISHED, Backlog
-from soak.plan import Events
+from soak.tenants.api import Api
+from soak.tenants.backlog.checks import Call, Observations, describe_metrics, run_checks
+from soak.tenants.records import Options, Request
 
 
-def simulate(behind):
-    """Run for 400 seconds with a backlog in the given ones. Return it and the seconds that had a kill."""
-    now = 0
-    events = Events(random.Random(1), lambda: now)
-    backlog = Backlog(lambda: MAX_UNFINISHED + (now in behind))
-    kills = []
-    while now < 400:
-        backlog.poll(events)
-        if events.is_due("kill", 6):
-            kills.append(now)
-        now += 1
-    return backlog, kills
+@pytest.fixture
+def seen():
+    """A run with one request per second, a pause from 10 to 20, and two requests per second from 30."""
+    times = [*range(10), *range(20, 30), *(half / 2 for half in range(60, 80))]
+    requests = [Request(at, 0, number, 200) for number, at in enumerate(times)]
+    requests.insert(10, Request(10, 0, 10, 429))
+    calls = [
+        Call(number=number, role="busy", tenant=0, enqueued_at=0, state="succeeded") for number in range(40)
+    ]
+    calls[11] = replace(calls[11], role="urgent", enqueued_at=9)
+    calls[15] = replace(calls[15], role="new", enqueued_at=19)
+    calls.append(Call(number=40, role="cancelled", tenant=0, enqueued_at=0, state="cancelled"))
+    return Observations(
+        options=Options(tenants=2, rate=1, outage=10),
+        busy=(0, 40),
+        cancelled_at=5,
+        killed_at=25,
+        deployment=(30, 30),
+        requests=requests,
+        calls=calls,
+    )
 
 
-def test_faults_pause_during_a_backlog_and_resume_after_it():
-    backlog, kills = simulate(range(100, 160))
-    assert {second // 20 for second in kills} == set(range(20)) - {5, 6, 7}
-    assert backlog.describe().endswith("1, in total: 60 s, longest: 60 s.")
+def find_failures(seen):
+    assert list(describe_metrics(seen))
+    return [name for name, (passed, _) in run_checks(seen).items() if not passed]
 
 
-@pytest.mark.parametrize(
-    ("behind", "passes"), [((), True), ([*range(100), *range(110, 210)], True), (range(100, 230), False)]
-)
-def test_workers_must_catch_up_with_each_backlog(behind, passes):
-    assert simulate(behind)[0].check().passed == passes
+def add_request(seen, at, number=0):
+    seen.requests = sorted([*seen.requests, Request(at, 0, number, 200)], key=lambda request: request.at)
+
+
+def test_correct_run_passes(seen):
+    assert find_failures(seen) == []
+
+
+@pytest.mark.parametrize(("at", "check"), [(3.5, "limit"), (35.2, "limit"), (15, "pause")])
+def test_extra_request_is_detected(seen, at, check):
+    add_request(seen, at)
+    assert find_failures(seen) == [check]
+
+
+def test_raised_limit_must_be_used(seen):
+    seen.requests = [replace(one, at=2 * one.at - 30) if one.at > 30 else one for one in seen.requests]
+    assert find_failures(seen) == ["allowance"]
+
+
+@pytest.mark.parametrize(("number", "check"), [(11, "urgent-jobs"), (15, "new-tenants")])
+def test_late_job_is_detected(seen, number, check):
+    seen.calls[number].enqueued_at = 8
+    assert find_failures(seen) == [check]
+
+
+def test_unfinished_job_is_detected(seen):
+    seen.calls[0].state = "ready"
+    assert find_failures(seen) == ["jobs"]
+
+
+def test_request_of_a_cancelled_job_is_detected(seen):
+    add_request(seen, 45, 40)
+    assert find_failures(seen) == ["jobs"]
+
+
+def test_the_api_pauses_once():
+    api = Api(Options())
+    api.pause_s.value = 5
+    responses = [api.respond(at, 0, 1) for at in (10, 12.5, 15, 16)]
+    assert [(request.status, delay) for request, delay in responses] == [
+        (429, 5),
+        (429, 3),
+        (200, 0),
+        (200, 0),
+    ]

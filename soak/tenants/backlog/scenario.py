@@ -70,7 +70,7 @@ class Scenario:
         for handle, call in self._calls:
             job = handle.refresh().job
             call.state, call.runs = job.state, runs[job.id]
-            call.was_killed = any("type" not in error for error in job.errors)
+            call.was_killed = any(error.get("error") == "lease_expired" for error in job.errors)
         return Observations(
             options=options,
             busy=(self._started_at, ending_at),
