@@ -205,7 +205,7 @@ PROTECTIONS: Final = (
     Protection(
         "deployment model: a moved call keeps its key",
         "engine/durable/calls/step_call.py",
-        "keys.format_key(self._attempt.job, self._claim.slot)",
+        "keys.format_key(self._attempt.job, self._key_record.key_name)",
         "keys.format_key(self._attempt.job, self._name)",
         "tests/integration/api/test_recovery_model.py::test_deployment_never_moves_money[2]",
     ),
