@@ -465,3 +465,34 @@ def test_async_step_is_expected_to_do_what_it_did_before(monkeypatch):
     monkeypatch.setattr(keys, "call_off_loop", lambda *args: blocked.append(call_off_loop(*args)))
     unanswered.clear()
     assert (key_records(start(job)), len(blocked)) == (["maybe#1:1", "maybe#4:1", "maybe#5:1"], 1)
+
+
+@step
+def renamed(order):
+    send(order)
+
+
+@step
+def release(order): ...
+
+
+@step(undo=release, no_effect_on=TimeoutError)
+def declined(order):
+    send(order)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "strict", "is_reported"),
+    [
+        (charge, renamed, "freeze", True),
+        (charge, charge, "freeze", False),
+        (declined, renamed, "freeze", False),
+        (charge, renamed, True, False),
+    ],
+)
+def test_unanswered_call_that_is_never_repeated_is_reported(clock, old, new, strict, is_reported):
+    with override_belay(STRICT_REPLAY=strict):
+        handle = start(lambda: old("a"))
+        rerun(clock, lambda: (do("screen"), new("a")))
+    assert handle.refresh().state == "succeeded"
+    assert ("never finished and was not called again" in reported()) == is_reported

@@ -23,9 +23,9 @@ from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.telemetry import Hooks, call_hook
 from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records
-from django_belay.records.compensations import find_undone_step
+from django_belay.records.compensations import Unfinished, find_undone_step
 from django_belay.records.reserved import CALL_KEY, FAILED
-from django_belay.records.step_history import Header, read_header
+from django_belay.records.step_history import Header, read_header, read_value
 
 #: Whether each step, by its module and names, has asked for its key on an event loop in this process. Such a step's
 #: key is recorded before its function runs. So is that of an async step, until it has returned without asking.
@@ -108,6 +108,14 @@ class Keys:
             for record, step in list(self._unreached.values())
             if step.name not in self._steps.history.used and not self._has_passed(record)
         )
+
+    def list_abandoned(self) -> list[str]:
+        """Return the calls of the job's function that may have had an effect, but that this run has not repeated."""
+        return [
+            record.call
+            for record, step in list(self._unreached.values())
+            if not record.path and read_value(step).get("unfinished") != Unfinished.IGNORE
+        ]
 
     def choose(self, call: str, path: str, digest: str) -> KeyRecord:
         """Choose the key of a call that is running."""

@@ -262,6 +262,7 @@ class Calls:
             self.cleanup.check_complete()
         else:
             path_checks.check_return(self, self._run.job)
+            path_checks.check_abandoned(self)
         self.cleanup.wake_forks()
         self.cleanup.end_missed_undos()
 

@@ -60,6 +60,16 @@ def check_return(calls: Calls, job: Job) -> None:
         _check_patches(calls)
 
 
+def check_abandoned(calls: Calls) -> None:
+    """Warn a job that has succeeded without repeating an unanswered call, as when its step was renamed."""
+    if calls.steps.divergences.freezes and calls.history.loaded:
+        for call in calls.keys.list_abandoned():
+            calls.steps.divergences.warn(
+                f"An earlier run started step {call!r}, which never finished and was not called again.",
+                "Check whether it had an effect. If the step was renamed, its work may have been done twice.",
+            )
+
+
 def check_error(calls: Calls, error: Exception) -> None:
     """Treat an exception from the job's own code as a mismatch, if an earlier run got past that code.
 
