@@ -279,13 +279,15 @@ def test_tenant_sync_continues_after_a_kill_and_a_pause(site):
 
 def test_tenant_sync_holds_back_every_tenant_after_a_429(site):
     site.project.write("declined", "tenant 1 page 2")
+    syncs = []
     for tenant in (1, 2):
-        site(f"sync_tenant.enqueue({tenant}).id")
+        syncs.append(site(f"sync_tenant.enqueue({tenant}).id"))
         site.wait_until_idle()
     assert site.requests() == ["tenant 1 page 1", "tenant 1 page 2"]
     site.project.write("declined")
     site.advance(minutes=11)
-    site.wait_until_idle()
+    for sync in syncs:
+        site.wait_for_state(sync, "succeeded")
     assert site.requests("tenant 1") == [f"tenant 1 page {number}" for number in (1, 2, 2, 3)]
     assert site("Customer.objects.count()") == 6
 
