@@ -226,7 +226,7 @@ class RetryAfter(BelayError):
 
     Attributes:
         delay: A duration, a ``datetime`` or the text of a ``Retry-After`` header. A number above 10**9 is a
-            Unix time. Text can also be an ISO 8601 time, which is in UTC unless it has an offset. If the
+            Unix time in seconds or milliseconds. Text can also be an ISO 8601 time, which is in UTC unless it has an offset. If the
             value is ``None``, the backoff applies. If it cannot be read, a warning is logged too.
     """
 

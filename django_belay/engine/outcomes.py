@@ -210,17 +210,28 @@ def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now:
 def _read_delays(request: RetryAfter, job: Job, now: datetime) -> list[timedelta]:
     """Return the delays in a request. A header that was sent twice has two, separated by a comma."""
     value = request.delay
-    if value is None:
+    if value is None or (isinstance(value, str) and not value.strip()):
         return []
     parts = _SEPARATOR.split(value) if isinstance(value, str) and as_seconds(value) is None else [value]
-    try:
-        return [_read_delay(part, now) for part in parts]
-    except (TypeError, ValueError, OverflowError):
-        if not vars(request).get(_REPORTED):  # The step's limit, the step and the job each read it.
-            vars(request)[_REPORTED] = True
-            message = "Job %s (%s) raised RetryAfter with the unreadable value %.60r; using the backoff."
-            worker_log.warning(message, job.id, job.kind, value, extra=job_log_fields(job))
-        return []
+    delays = _read_each(parts, now)
+    if len(delays) < len(parts):  # The commas may belong to one date.
+        delays = _read_each([value], now) or delays
+    if not delays and not vars(request).get(
+        _REPORTED
+    ):  # The step's limit, the step and the job each read it.
+        vars(request)[_REPORTED] = True
+        message = "Job %s (%s) raised RetryAfter with the unreadable value %.60r; using the backoff."
+        worker_log.warning(message, job.id, job.kind, value, extra=job_log_fields(job))
+    return delays
+
+
+def _read_each(values: Sequence[Duration | datetime], now: datetime) -> list[timedelta]:
+    """Return the delays of the values that can be read."""
+    delays = []
+    for value in values:
+        with suppress(TypeError, ValueError, OverflowError):
+            delays.append(_read_delay(value, now))
+    return delays
 
 
 def _read_delay(value: Duration | datetime, now: datetime) -> timedelta:
@@ -229,8 +240,9 @@ def _read_delay(value: Duration | datetime, now: datetime) -> timedelta:
     if isinstance(value, timedelta):
         return _as_delay(value)
     with suppress(ValueError):
-        if float(value) > _MIN_UNIX_TIME:
-            return _as_delay(float(value) - now.timestamp())
+        if (number := float(value)) > _MIN_UNIX_TIME:
+            seconds = number / 1000 if number > 1000 * _MIN_UNIX_TIME else number
+            return _as_delay(seconds - now.timestamp())
     with suppress(ValueError):
         return _as_delay(value)
     text = str(value).strip()

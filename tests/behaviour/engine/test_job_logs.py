@@ -234,6 +234,18 @@ def test_filter_may_return_a_redacted_copy(run, module_logger, level):
     assert text.endswith(": someone paid")
 
 
+def test_filter_that_holds_a_lock_still_redacts(run, module_logger):
+    class Locked(logging.Filter):
+        def filter(self, record):
+            with self.lock:
+                return redact_in_place(record)
+
+    (locked := Locked()).lock = threading.Lock()
+    add_handler(module_logger, None, locked, level=logging.WARNING)
+    [text] = run(lambda ctx: ctx.log.info("%s paid", "Jane"))
+    assert text.endswith(": someone paid")
+
+
 def test_handler_that_rejects_a_record_still_redacts_it(run):
     logger.handlers = []  # Those of pytest would accept it.
     add_handler(logger, None, RequireDebugTrue(), redact_in_place)

@@ -225,6 +225,11 @@ def test_release_that_raises_before_the_recorded_calls_is_a_mismatch(new):
     assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
 
 
+def test_error_that_the_job_gives_up_on_is_a_real_failure():
+    handle = break_job(new=reads_missing_setting, give_up_on=AttributeError)
+    assert (handle.state, done) == ("failed", ["charge", "refund"])
+
+
 def test_exception_after_the_recorded_calls_is_a_real_failure():
     def declined(ctx):
         buy(ctx)

@@ -20,14 +20,16 @@ from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_
 
 pytestmark = [pytest.mark.needs_owner, pytest.mark.django_db(transaction=True)]
 
-QUICK_SEEDS, FULL_SEEDS = 3, 30
+QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 30
+#: Seed 12 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
+QUICK_DEPLOYMENT_SEEDS = (0, 12, 423)
 
 
-def list_seeds():
+def list_seeds(quick):
     if wanted := os.environ.get("BELAY_RECOVERY_SEEDS"):
         return range(*map(int, wanted.split(":")))
-    full = (pytest.param(seed, marks=pytest.mark.full) for seed in range(QUICK_SEEDS, FULL_SEEDS))
-    return [*range(QUICK_SEEDS), *full]
+    full = (pytest.param(seed, marks=pytest.mark.full) for seed in range(FULL_SEEDS) if seed not in quick)
+    return [*quick, *full]
 
 
 @pytest.fixture
@@ -51,13 +53,13 @@ def simulate(monkeypatch):
     return simulate
 
 
-@pytest.mark.parametrize("seed", list_seeds())
+@pytest.mark.parametrize("seed", list_seeds(QUICK_SEEDS))
 @pytest.mark.parametrize("simulation_class", [Simulation, SagaSimulation], ids=["on_abort", "undo"])
 def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
     simulate(simulation_class, seed)
 
 
-@pytest.mark.parametrize("seed", list_seeds())
+@pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate, seed, monkeypatch):
     # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
     monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run: None)

@@ -73,6 +73,10 @@ LATER = NOW + timedelta(seconds=90)
         (LATER.isoformat(), 90),
         (LATER.astimezone(timezone(timedelta(hours=2))).isoformat(), 90),
         (LATER.replace(tzinfo=None).isoformat(), 90),
+        (int(LATER.timestamp() * 1000), 90),
+        (LATER.strftime("%b %d, %Y %H:%M:%S GMT"), 90),
+        ("90,", 90),
+        ("90, soon", 90),
         ("90, 90", 90),
         ("120,120", 120),
         ("30, 90", 90),
@@ -88,7 +92,7 @@ def test_retry_after_replaces_the_backoff(delay: Any, seconds: float) -> None:
     assert classify(RetryAfter(delay), backoff=[7.0]).ready_at == NOW + timedelta(seconds=seconds)
 
 
-@pytest.mark.parametrize(("delay", "warnings"), [("soon", 1), ([1], 1), (None, 0), ("5, 5", 0)])
+@pytest.mark.parametrize(("delay", "warnings"), [("soon", 1), ([1], 1), (None, 0), ("", 0), ("5, 5", 0)])
 def test_unreadable_retry_after_is_logged_once(caplog: Any, delay: Any, warnings: int) -> None:
     error = RetryAfter(delay)
     classify(error)

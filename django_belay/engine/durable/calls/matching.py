@@ -253,7 +253,7 @@ class Calls:
             elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
                 self.cleanup.mark(UNDONE, asdict(handlers.describe(self, error)))
             elif isinstance(error, Exception) and not self._run.definition.extension:
-                path_checks.check_error(self, error)
+                path_checks.check_error(self, error, self._run.definition.options.give_up_on)
             self.backoffs.end(error, parked_on)
         self._save_divergences()
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import Job
 from django_belay.engine.durable.waits.base import in_branch
-from django_belay.exceptions import Snooze
+from django_belay.exceptions import RetryAfter, Snooze
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
 from django_belay.records.step_history import without_until
@@ -70,16 +70,21 @@ def check_abandoned(calls: Calls) -> None:
             )
 
 
-def check_error(calls: Calls, error: Exception) -> None:
+def check_error(calls: Calls, error: Exception, give_up_on: tuple[type[BaseException], ...]) -> None:
     """Treat an exception from the job's own code as a mismatch, if an earlier run got past that code.
 
     Other tasks may have recorded calls after a real failure, so the rule does not apply to a job that has any.
     """
     if calls.root.tasks or calls.cleanup.is_cleanup_job or calls.cleanup.is_requested or step_field(error):
         return
+    if isinstance(
+        error, (RetryAfter, *give_up_on)
+    ):  # The job expects these, so they are no fault of its code.
+        return
     if call := calls.history.find_unreached() or _find_skipped_wait(calls):
         difference = (
-            f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached."
+            f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached. "
+            "Its code has changed, or data that it reads outside steps has."
         )
         calls.steps.divergences.mark(error, difference)
 

@@ -77,13 +77,16 @@ class SharedThread:
             self._changed.notify_all()
 
     def _serve_one(self) -> None:
-        with self._changed:
-            if not self._calls:
+        """Make the next call that is not cancelled. A closing loop also cancels the task that would discard one."""
+        while True:
+            with self._changed:
+                if not self._calls:
+                    return
+                future, function = self._calls.popleft()
+            if future.set_running_or_notify_cancel():
+                _resolve(future, function)
+                del future
                 return
-            future, function = self._calls.popleft()
-        if future.set_running_or_notify_cancel():
-            _resolve(future, function)
-        del future
 
 
 def _resolve(future: Future[Any], function: Callable[[], Any]) -> None:

@@ -80,7 +80,7 @@ def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler
     for handler in handlers:
         if handler.level <= max(record.levelno, logging.WARNING):
             filtered, deliveries = record, accepted
-            for one in _copy_filters(handler):
+            for one in map(_copy_filter, handler.filters):
                 result = getattr(one, "filter", one)(filtered)
                 if isinstance(result, logging.LogRecord):  # A replacement, as of Python 3.12.
                     filtered = result
@@ -90,13 +90,17 @@ def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler
     return accepted or rejected
 
 
-def _copy_filters(handler: logging.Handler) -> list[Any]:
-    """A filter that drops repeats or limits a rate must count only the records that its handler gets."""
-    copies = []
-    for one in handler.filters:
-        with suppress(Exception):  # It holds a lock or a connection, so it can't run without an effect.
-            copies.append(copy.deepcopy(one))
-    return copies
+def _copy_filter(original: Any) -> Any:
+    """Copy a filter, because one that drops repeats or limits a rate must count only its handler's records."""
+    with suppress(Exception):
+        return copy.deepcopy(original)
+    with suppress(Exception):  # Share only what can't be copied, such as a lock or a connection.
+        duplicate = copy.copy(original)
+        for name, value in vars(original).items():
+            with suppress(Exception):
+                vars(duplicate)[name] = copy.deepcopy(value)
+        return duplicate
+    return original  # It must still run, because it may redact.
 
 
 def _follow_queues(deliveries: list[Delivery]) -> Iterator[Delivery]:
