@@ -157,14 +157,19 @@ class WorkerPool:
             self.note_stop(process.pid)
             process.terminate()
 
-    def deploy(self) -> str:
+    def deploy(self, rollout_s: float = ROLLOUT_S) -> str:
         """Restart the workers one after another with the second release of their jobs. Return the event's label."""
         self._environment["SOAK_RELEASE"] = "2"
         now = time.time()
         self._outdated = [
-            (now + number * ROLLOUT_S, process) for number, process in enumerate(self._processes)
+            (now + number * rollout_s, process) for number, process in enumerate(self._processes)
         ]
         return "New release deployed"
+
+    def restart_next(self) -> None:
+        """Continue a deployment with the next worker, without waiting for its time."""
+        if self._outdated:
+            self._terminate(self._outdated.pop(0)[1])
 
     def stop(self, timeout_s: float = 30.0) -> int:
         """Stop all workers gracefully, and return how many had to be killed after the timeout."""

@@ -88,12 +88,12 @@ def start(args: argparse.Namespace, options: Options, api: Api, stack: ExitStack
     return workers, directory
 
 
-def have_workers_started(since: float) -> bool:
+def have_workers_started(since: float, count: int = WORKERS) -> bool:
     from django_belay.db import storage_for_client
 
     return (
         sum(node.started_at.timestamp() > since for node in storage_for_client().storage.list_nodes())
-        >= WORKERS
+        >= count
     )
 
 

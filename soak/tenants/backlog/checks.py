@@ -83,7 +83,7 @@ class Observations:
         )
         return used * options.period / (options.rate * seconds) if seconds > 0 else 0
 
-    def list_waits(self, role: Role) -> list[float]:
+    def list_waits(self, role: Role) -> list[tuple[float, Call]]:
         """Return each job's time until its first request, apart from the pause."""
         first = {request.page: request.at for request in reversed(self.requests)}
         start, end = self.pause
@@ -92,7 +92,7 @@ class Observations:
             if call.role == role and not call.was_killed:
                 at = first.get(call.number, math.inf)
                 paused_s = max(min(at, end) - max(call.enqueued_at, start), 0)
-                waits.append(at - call.enqueued_at - paused_s)
+                waits.append((at - call.enqueued_at - paused_s, call))
         return waits
 
 
@@ -135,7 +135,13 @@ def _check_pause(seen: Observations) -> tuple[bool, str]:
 
 def _check_waits(seen: Observations, role: Role, limit_s: float) -> tuple[bool, str]:
     waits = seen.list_waits(role)
-    return max(waits, default=math.inf) <= limit_s, f"{describe_delays(waits)}; {limit_s:.0f} s allowed"
+    text = f"{describe_delays([wait for wait, _ in waits])}; {limit_s:.0f} s allowed"
+    late = [
+        f"; call {call.number}, enqueued at {call.enqueued_at - seen.busy[0]:.0f} s, waited {wait:.1f} s"
+        for wait, call in waits
+        if wait > limit_s
+    ]
+    return bool(waits) and not late, text + "".join(late[:5])
 
 
 def _check_jobs(seen: Observations) -> tuple[bool, str]:
@@ -159,5 +165,5 @@ def describe_metrics(seen: Observations) -> Iterator[str]:
     """Yield the measurements that have no target."""
     runs = [call.runs for call in seen.calls if call.state == "succeeded"]
     yield f"Runs per job: {sum(runs) / max(len(runs), 1):.2f} on average, and at most {max(runs, default=0)}"
-    yield f"Busy tenants' time to their request: {describe_delays(seen.list_waits('busy'))}"
+    yield f"Busy tenants' time to their request: {describe_delays([wait for wait, _ in seen.list_waits('busy')])}"
     yield f"Jobs that lost a lease in the kill: {sum(call.was_killed for call in seen.calls)}"

@@ -56,7 +56,11 @@ class Scenario:
 
         raised_at = time.time()
         self._api.rate.value = RAISE_FACTOR * options.rate
-        self._workers.deploy()
+        self._workers.deploy(
+            rollout_s=TIMEOUT_S
+        )  # One worker must be running, however slowly the other starts.
+        self._run_phase("deploying", TIMEOUT_S, until=lambda: have_workers_started(raised_at, 1))
+        self._workers.restart_next()
         self._run_phase("deploying", TIMEOUT_S, until=lambda: have_workers_started(raised_at))
         deployed_at = time.time()
         self._run_phase("raised limit", options.phase)
