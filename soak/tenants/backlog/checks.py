@@ -42,7 +42,7 @@ class Observations:
 
     Attributes:
         busy: The period in which the backlog was kept full.
-        deployment: From when the API raised its limit until every worker had the new setting.
+        deployment: From when the API raised its limit until the first worker had the new setting.
     """
 
     options: Options

@@ -60,9 +60,9 @@ class Scenario:
             rollout_s=TIMEOUT_S
         )  # One worker must be running, however slowly the other starts.
         self._run_phase("deploying", TIMEOUT_S, until=lambda: have_workers_started(raised_at, 1))
+        deployed_at = time.time()
         self._workers.restart_next()
         self._run_phase("deploying", TIMEOUT_S, until=lambda: have_workers_started(raised_at))
-        deployed_at = time.time()
         self._run_phase("raised limit", options.phase)
 
         ending_at, self._is_ending = time.time(), True
