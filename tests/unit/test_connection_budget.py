@@ -45,3 +45,10 @@ def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch)
         with budget.reserve(1, make_run(), 0):
             kept.append(budget.count_reserved_for_others())
     assert kept == [8, 8, 8, 8, 2, 8]
+
+
+def test_only_one_of_the_jobs_that_start_together_exceeds_a_configured_budget():
+    budget = Budget("default", shares=1, configured=1, pool_size=None, logs=False)
+    with budget.reserve(2, make_run(), 0) as first, budget.reserve(2, make_run(), 0) as second:
+        assert (first, second, budget.is_first(make_run())) == (True, False, False)
+    assert budget.is_first(make_run())

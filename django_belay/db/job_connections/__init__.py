@@ -110,8 +110,7 @@ class JobConnections:
             yield False
             return
         try:
-            is_first = self._list_admitted(run)[0] is run
-            with budget.reserve(count, run, deadline - time.monotonic(), force=is_first) as granted:
+            with budget.reserve(count, run, deadline - time.monotonic()) as granted:
                 yield granted
         finally:
             headroom.release(count, run)
@@ -120,16 +119,8 @@ class JobConnections:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
         count, headroom, queue = _count_connections(run), self._get_headroom(), run.job.queue
         budget: Budget = self._pools[DEFAULT_DB_ALIAS].budget
-        in_budget = max(budget.count_room(count, headroom.reserved), not self._list_admitted(run))
+        in_budget = max(budget.count_room(count, headroom.reserved), budget.is_first(run))
         return len(headroom.list_jobs(queue)) + min(headroom.count_room(count, queue), in_budget)
-
-    def _list_admitted(self, run: Run) -> list[Run]:
-        """Return the admitted jobs of a run's queue, the first of which may exceed the budget.
-
-        ``JOB_CONNECTIONS`` is a limit that the project chose, so with it only one job in all queues may.
-        """
-        is_configured = self._pools[DEFAULT_DB_ALIAS].budget.is_configured
-        return self._get_headroom().list_jobs(None if is_configured else run.job.queue)
 
     def _get_headroom(self) -> Headroom:
         with self._lock:

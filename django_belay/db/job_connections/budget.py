@@ -63,6 +63,7 @@ class Budget:
         self.on_wait: Callable[[], None] = lambda: None
         self.in_use = 0
         self._reserved = 0
+        self._holders: list[Run] = []
         # When isolated jobs began to run after a pause, and when one last finished.
         self._starting_at = self._finished_at = -math.inf
         self._warned_at = -math.inf
@@ -153,19 +154,20 @@ class Budget:
         return max((free - self.in_use) / count, free >= count and requested == self._reserved)
 
     @contextmanager
-    def reserve(self, count: int, run: Run, timeout_s: float, *, force: bool = False) -> Iterator[bool]:
-        """Count the connections of another process. Yield whether there was room in time, or ``force`` is set."""
+    def reserve(self, count: int, run: Run, timeout_s: float) -> Iterator[bool]:
+        """Count the connections of another process. Yield whether there was room in time, or ``is_first()``."""
 
         def take() -> bool:
-            granted = force or self._has_room(count)
+            granted = self.is_first(run) or self._has_room(count)
             if granted:
                 if not self._reserved and time.monotonic() - self._finished_at > IDLE_S:
                     self._starting_at = time.monotonic()
                 self._reserved += count
+                self._holders.append(run)
             return granted
 
         with self._lock:
-            granted = (force or not self._waiters) and not run.pending and take()
+            granted = (self.is_first(run) or not self._waiters) and not run.pending and take()
         granted = granted or self._wait(take, run, timeout_s)
         try:
             yield granted
@@ -173,8 +175,16 @@ class Budget:
             with self._lock:
                 if granted:
                     self._reserved -= count
+                    self._holders.remove(run)
                     self._finished_at = time.monotonic()
                 self._wake_next()
+
+    def is_first(self, run: Run) -> bool:
+        """Return whether an isolated job may exceed the budget, because no other job of its queue has a share.
+
+        ``JOB_CONNECTIONS`` is a limit that the project chose, so with it only one job in all queues may.
+        """
+        return not any(self._configured or other.job.queue == run.job.queue for other in list(self._holders))
 
     def _limit_for(self, capacity: int | None) -> float:
         if self._configured or capacity is None:

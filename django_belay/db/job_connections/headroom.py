@@ -48,7 +48,7 @@ class Headroom:
         self._processes = processes
         self._changed = threading.Condition()
         self._waiters: deque[Run] = deque()
-        self._jobs: list[Run] = []  # In order of admission.
+        self._jobs: list[Run] = []
         self.reserved = 0
         self._ceiling = self._last_ceiling = math.inf  # The second leaves only LAST_CONNECTIONS.
         self._is_at_high_water = False  # Otherwise the ceiling may only be leaving room for other workers.
@@ -79,10 +79,10 @@ class Headroom:
             self.reserved -= count
             self._changed.notify_all()
 
-    def list_jobs(self, queue: str | None = None) -> list[Run]:
-        """Return the admitted jobs of a queue, or of all queues."""
+    def list_jobs(self, queue: str) -> list[Run]:
+        """Return the admitted jobs of a queue."""
         with self._changed:
-            return [run for run in self._jobs if queue in (None, run.job.queue)]
+            return [run for run in self._jobs if run.job.queue == queue]
 
     def count_room(self, count: int, queue: str) -> float:
         """Return how many more jobs of a queue would be admitted, if each needs ``count`` connections."""
