@@ -26,7 +26,9 @@ def lift_pause(name: str) -> int:
     limit = StepLimit.from_rates(name, quotas, "")
     lifted = storage.lift_step_pauses(limit.pause_bucket, now=clock.now())
     # Every line is searched, so that repeating an interrupted call completes it. Workers go on from there.
-    for _, key_hash in storage.list_step_lines({name: limit.quota}, due_at=None):
-        line = StepLimit.from_rates(name, quotas, key_hash)
-        storage.wake_step_waiters(line, skipped=[], lead=LEAD, now=clock.now())
+    paused = [queue.name for queue in storage.list_queues() if queue.paused]
+    for line_name, key_hash, _ in storage.list_step_lines({}, due_at=None):
+        if line_name == name:
+            line = StepLimit.from_rates(name, quotas, key_hash)
+            storage.wake_step_waiters(line, skipped=paused, lead=LEAD, now=clock.now())
     return lifted

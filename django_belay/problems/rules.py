@@ -370,7 +370,7 @@ def _explain_backlog(queue: QueueMetrics) -> str:
 
 def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
     for usage in metrics.step_rates:
-        period = timedelta(seconds=max(rate.period_s for rate in usage.used))
+        period = timedelta(seconds=min(rate.period_s for rate in usage.used))
         if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
             text = _(
                 "Rate limit %(name)s needs %(duration)s for the jobs that wait for it (%(count)s affected)."

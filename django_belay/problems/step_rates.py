@@ -63,14 +63,21 @@ def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
     pauses = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now))
     pause = pauses.aggregate(keys=Count("bucket", distinct=True), until=Max("window_start"))
     parked = _count_parked(name, now)
+    used = {rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates}
     return RateUsage(
         name=name,
-        used={rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates},
+        used=used,
         waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets) + sum(parked),
-        backlog=limit.get_duration(max(parked, default=0)),
+        backlog=_estimate_backlog(used, max(parked, default=0)),
         paused_keys=pause["keys"],
         paused_until=pause["until"] and from_ms(pause["until"]),
     )
+
+
+def _estimate_backlog(used: Mapping[Rate, int], calls: int) -> timedelta:
+    """Return the time for some calls at the pace of the slowest quota that has no room for them all."""
+    paces = (rate.period_s / rate.allowed for rate, count in used.items() if count + calls > rate.allowed)
+    return timedelta(seconds=calls * max(paces, default=0))
 
 
 def _count_parked(name: str, now: datetime) -> list[int]:

@@ -25,6 +25,7 @@ class Lifetime(Enum):
     UNFINISHED = "Its job is unfinished"
     RECIPIENT = "An unfinished job can receive it"
     TTL = "It is newer than `SIGNAL_TTL`"
+    LINE = "A worker has yet to find it obsolete"
     LIMIT = "It counts toward a rate limit"
     QUEUE = "Its queue has the option"
     ALWAYS = "The database exists"
@@ -178,8 +179,12 @@ RESTORED_SCOPE = _scope(
     "$restored", "A job that is newer than a restored database.", kept=Lifetime.UNFINISHED
 )
 ABORTED_SCOPE = _scope("$serial", "A serial job whose line waits for its cleanup, on the journal.")
-WAITER_SCOPE = _scope("$throttled:<limit>", "The place of a parked job in the line for a step's rate limit.")
-LINE_SCOPE = _scope("$rate_line", "Whose turn it is in such a line, and when to wake its next jobs.")
+WAITER_SCOPE = _scope(
+    "$throttled:<limit>", "The place of a parked job in the line for a step's rate limit.", kept=Lifetime.LINE
+)
+LINE_SCOPE = _scope(
+    "$rate_line", "Whose turn is next in a rate limit's line, and when to wake jobs.", kept=Lifetime.LINE
+)
 BOOKING_SCOPE = _scope("$booking", "The last turn that a worker of 1.2 booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")

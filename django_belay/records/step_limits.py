@@ -49,6 +49,12 @@ class StepLimit:
             name=name, allowed=slowest.allowed, period_s=slowest.period_s, key_hash=key_hash, others=others
         )
 
+    @classmethod
+    def from_quota(cls, name: str, quota: str, key_hash: str) -> StepLimit:
+        """Return the limit that has this ``quota``."""
+        pairs = (part.split("/") for part in quota.split(","))
+        return cls.from_rates(name, [Rate(allowed=int(a), period_s=int(p)) for a, p in pairs], key_hash)
+
     @property
     def quotas(self) -> list[StepLimit]:
         """A limit for each quota, starting with the slowest. They share their tickets and pauses."""
@@ -85,10 +91,6 @@ class StepLimit:
     def cycle(self) -> timedelta:
         """The longest time for which a unit counts: the period, the width of a slice and the margins."""
         return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) * 1.5
-
-    def get_duration(self, calls: int) -> timedelta:
-        """Return the time that a limit which is in constant use needs for some calls."""
-        return timedelta(seconds=self.period_s * calls / self.allowed)
 
     def get_slice(self, taken_at: datetime) -> tuple[str, int]:
         """Return the ``bucket`` and ``window_start`` of the row that counts a unit of the slowest quota."""

@@ -32,7 +32,7 @@ MAX_QUEUES: Final = 1_000
 
 @dataclass(slots=True, kw_only=True)
 class LineState:
-    """What one search for the next jobs leaves for the next. Times are Unix times in milliseconds.
+    """The state that is kept between searches of a line. Times are Unix times in milliseconds.
 
     Attributes:
         name: The name of the limit.
@@ -52,8 +52,8 @@ class LineState:
     watched: dict[str, list[int]] = field(default_factory=dict)
 
     @classmethod
-    def start(cls, limit: StepLimit, due_at: datetime) -> LineState:
-        return cls(name=limit.name, key_hash=limit.key_hash, quota=limit.quota, due=to_ms(due_at))
+    def start(cls, limit: StepLimit, now: datetime) -> LineState:
+        return cls(name=limit.name, key_hash=limit.key_hash, quota=limit.quota, due=to_ms(now))
 
 
 def get_scope(limit_name: str) -> str:

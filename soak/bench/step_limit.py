@@ -82,7 +82,7 @@ def extend_line(numbers: range, tenants: int) -> None:
             step_lines.get_waiter_name(lane, now, inserted.job_id),
             step_lines.build_waiter(until, None, 1),
         )
-        storage.join_step_line(limit, name, waiter, ticket=0, due_at=until, now=now)
+        storage.join_step_line(limit, name, waiter, ticket=0, now=now)
 
 
 def measure(args: argparse.Namespace, dsn: str | None, stack: ExitStack) -> None:

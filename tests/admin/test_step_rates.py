@@ -35,7 +35,7 @@ def park(limit, count, now, ticket=0):
     ids = [one.job_id for one in storage().insert_jobs(jobs, now=now)]
     for job_id in ids:
         name, waiter = step_lines.get_waiter_name(lane, now, job_id), step_lines.build_waiter(until, None, 1)
-        storage().join_step_line(limit, name, waiter, ticket=ticket, due_at=now, now=now)
+        storage().join_step_line(limit, name, waiter, ticket=ticket, now=now)
     return ids
 
 
@@ -53,6 +53,16 @@ def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
         wait_for_index(5)
         assert "Rate limit mail needs" not in command("belay_stats")
         assert registry.get_sample_value("belay_rate_waiting_jobs", {"rate": "mail"}) == 1
+
+
+@pytest.mark.parametrize(
+    ("quotas", "keys"), [(["1/h", "100/d"], ["rate-backlog:mail"]), (["10/s", "20/d"], [])]
+)
+def test_backlog_is_that_of_the_quota_that_holds_the_jobs_back(belay_clock, quotas, keys):
+    park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 20, belay_clock.now())
+    wait_for_index(5)
+    with override_belay(RATES={"mail": quotas}):
+        assert [problem.key for problem in find_problems()] == keys
 
 
 @pytest.mark.parametrize("name", ["mail", "a/b <i>"])

@@ -28,13 +28,13 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.services import Services
-from django_belay.engine.supervisor import waker
 from django_belay.engine.supervisor.handover import hand_over_slots
 from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.supervisor.until_empty import EmptyCheck
+from django_belay.engine.supervisor.waker import Waker
 from django_belay.engine.telemetry import (
     cron_log,
     format_count,
@@ -157,8 +157,8 @@ class Supervisor:
         ]
         if self._scheduler is not None:
             loops.append(Loop("cron", self._tick, interval_s=self._scheduler.get_delay_s, log=cron_log))
-        if options.rates:
-            loops.append(Loop("wake", partial(waker.wake_due, self._services), interval_s=waker.INTERVAL_S))
+        waker = Waker(self._services)
+        loops.append(Loop("wake", waker.run, interval_s=waker.get_delay_s))
         if self._plan.until_empty:
             loops.append(Loop("until-empty", self._check_empty, interval_s=CHECK_S))
         return loops

@@ -87,7 +87,7 @@ def _has_parked_work(services: Services, queues: Sequence[str]) -> bool:
     ids += [
         one.payload["job"] for one in storage.list_signals(BOOKING_SCOPE) if one.payload["until"] > now_ms
     ]
-    for name in services.options.rates:
+    for name in {name for name, _, _ in storage.list_step_lines({}, due_at=None)}:
         ids += [step_lines.get_job_id(one.name) for one in storage.list_signals(step_lines.get_scope(name))]
     filters = (JobFilter(ids=ids, states=["ready"], queue=queue) for queue in queues)
     return bool(ids) and any(storage.list_jobs(one, limit=1) for one in filters)

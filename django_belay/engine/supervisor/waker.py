@@ -1,6 +1,7 @@
 """Wake the parked jobs that are next in line for the rate limit of a step.
 
 Any number of wakers may run, because each search of a line holds its lock.
+A line whose limit has left ``RATES`` is searched with the quota that it last had, until it is empty.
 """
 
 from __future__ import annotations
@@ -18,6 +19,23 @@ from django_belay.records.step_lines import LEAD
 
 #: How often a worker looks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
 INTERVAL_S: Final = 0.25
+#: The same if ``RATES`` is empty and there are no lines.
+UNUSED_INTERVAL_S: Final = 60.0
+
+
+class Waker:
+    """A supervisor's loop."""
+
+    def __init__(self, services: Services) -> None:
+        self._services, self._is_needed = services, True
+
+    def run(self) -> None:
+        self._is_needed = bool(self._services.options.rates or _list_limits(self._services, None))
+        if self._is_needed:
+            wake_due(self._services)
+
+    def get_delay_s(self) -> float:
+        return INTERVAL_S if self._is_needed else UNUSED_INTERVAL_S
 
 
 def wake_due(services: Services) -> None:
@@ -38,8 +56,8 @@ def wake_all(services: Services, skipped: Collection[str]) -> datetime | None:
 def _list_limits(services: Services, due_at: datetime | None) -> list[StepLimit]:
     rates = services.options.rates
     quotas = {name: StepLimit.from_rates(name, rate, "").quota for name, rate in rates.items()}
-    lines = services.storage.list_step_lines(quotas, due_at=due_at) if rates else []
-    return [StepLimit.from_rates(name, rates[name], key_hash) for name, key_hash in lines]
+    lines = services.storage.list_step_lines(quotas, due_at=due_at)
+    return [StepLimit.from_quota(name, quotas.get(name, quota), key_hash) for name, key_hash, quota in lines]
 
 
 def _wake(services: Services, limit: StepLimit, skipped: Collection[str], lead: timedelta) -> datetime | None:

@@ -33,25 +33,36 @@ class RateStorage(Protocol):
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         """End the pauses whose buckets start with ``prefix``, and return the number of those buckets."""
 
-    @read()
-    def has_step_lines(self) -> bool:
-        """Return whether parked jobs can be woken, which a journal owner of 1.2 cannot do."""
+    @local
+    def book_without_line(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime | None:
+        """Return ``None`` if parked jobs can be woken. A journal owner of 1.2 books a time for the job instead."""
 
     @write(repeatable=True)
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, due_at: datetime, now: datetime
+        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
     ) -> None:
-        """Exchange a ticket for a place in the limit's line, and make the line due by ``due_at``."""
+        """Exchange a ticket for a place in the limit's line, and make the line due."""
 
     @read()
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
-        """Return the name of each queue's first waiter in the limit's line."""
+        """Return the name of each queue's first waiter that could use a unit of the limit."""
 
     @read()
-    def list_step_lines(self, quotas: Mapping[str, str], *, due_at: datetime | None) -> list[tuple[str, str]]:
-        """Return the limit's name and the key's hash for each line of the limits that ``quotas`` names.
+    def list_step_lines(
+        self, quotas: Mapping[str, str], *, due_at: datetime | None
+    ) -> list[tuple[str, str, str]]:
+        """Return the limit's name, the key's hash and the stored quota of each line.
 
-        With ``due_at``, return only the lines that are due then or whose quota has changed.
+        With ``due_at``, return only the lines that are due then or whose quota differs from that in ``quotas``.
         """
 
     @write(repeatable=True)

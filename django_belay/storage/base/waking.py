@@ -4,7 +4,8 @@ Queues take turns. Each serves its lowest priority number first, and the lanes o
 A woken job gets a ticket, which keeps its unit from later callers until the job is late.
 
 A late job may be in a queue that has no worker or no free slot. Its lane is passed over until it has been claimed,
-so that it does not keep taking units from the others.
+so that it does not keep taking units from the others. The rest of the lane may be able to run, though, so it gets
+another turn after one period if nobody else wants the units, and after a few in any case.
 """
 
 from __future__ import annotations
@@ -44,8 +45,14 @@ MAX_WATCHED: Final = 32
 MAX_CURSORS: Final = 100
 #: A woken job is late after a tenth of the period, within these bounds.
 MIN_GRACE, MAX_GRACE = timedelta(seconds=1), timedelta(seconds=10)
-#: The time between searches: at least, if nobody could use the room, and at most, which renews the stored state.
-MIN_GAP, IDLE_GAP, MAX_GAP = timedelta(milliseconds=100), timedelta(seconds=1), timedelta(hours=1)
+#: A late lane is passed over for at most this many periods. A period counts as at least ``MAX_GRACE``.
+MAX_LATE_PERIODS: Final = 5
+#: The shortest and the longest time between searches.
+MIN_GAP, MAX_GAP = timedelta(milliseconds=100), timedelta(hours=1)
+#: The time after a search that found room but no job.
+IDLE_GAP: Final = timedelta(seconds=1)
+#: How many waiters of each queue a caller reads to find one that still waits.
+FRONT_DEPTH: Final = 8
 
 
 class JobState(NamedTuple):
@@ -65,6 +72,26 @@ class Waiter(NamedTuple):
     name: str
     payload: Mapping[str, Any]
     job: JobState
+
+    @property
+    def is_parking(self) -> bool:
+        """Whether the run that joined the line has yet to end."""
+        return self.job.state == "running" and self.job.leased_by == self.payload["run"]
+
+
+def find_first_waiters(front: Sequence[Waiter]) -> list[str]:
+    """Return the name of each queue's first waiter that could use a unit, given its first ``FRONT_DEPTH``.
+
+    If none of those could, the last stands for any that follow, so that steps that wait in place cannot starve them.
+    """
+    names: list[str] = []
+    for _, waiters in groupby(front, lambda one: one.name[:QUEUE_END]):
+        for position, one in enumerate(waiters, 1):
+            is_parked = one.job.is_parked_until(one.payload["until"]) and one.job.state != "paused"
+            if is_parked or one.is_parking or position == FRONT_DEPTH:
+                names.append(one.name)
+                break
+    return names
 
 
 class Wake(NamedTuple):
@@ -99,6 +126,7 @@ class Search:
     ) -> None:
         self._reader, self._limit, self._lead, self._now = reader, limit, lead, now
         self._grace = lead + min(max(min(quota.cycle for quota in limit.quotas) / 10, MIN_GRACE), MAX_GRACE)
+        self._period = timedelta(seconds=min(quota.period_s for quota in limit.quotas))
         self._seen: set[str] = set()
         self._late: set[str] = set()
         self._chosen: list[Waiter] = []
@@ -122,8 +150,12 @@ class Search:
         self._room = bisect_right(units, horizon, key=lambda count: usage.find_room(limit, count, now))
         if self._room:
             self._find_late_lanes()
+            self._release_late_lanes(MAX_LATE_PERIODS * max(self._period, MAX_GRACE))
             prefixes = {step_lines.get_queue_prefix(limit.key_hash, queue) for queue in skipped}
-            self._take_turns([head for head in heads if head[:QUEUE_END] not in prefixes])
+            heads = [head for head in heads if head[:QUEUE_END] not in prefixes]
+            self._take_turns(heads)
+            if self._room > 0 and self._release_late_lanes(self._period):
+                self._take_turns(heads)
             self._give_tickets()
         # Tickets are left out, because their callers may never use them.
         free_at = usage.without_tickets().find_room(limit, 1, now) - self._lead
@@ -144,6 +176,14 @@ class Search:
                 self._late.add(lane)
             else:
                 del watched[lane]
+
+    def _release_late_lanes(self, age: timedelta) -> bool:
+        """Stop passing over the lanes whose jobs were woken at least this long ago. Return whether there were any."""
+        lanes = {lane for lane in self._late if self.state.watched[lane][1] <= to_ms(self._now - age)}
+        self._late -= lanes
+        for lane in lanes:
+            del self.state.watched[lane]
+        return bool(lanes)
 
     def _take_turns(self, heads: Sequence[str]) -> None:
         state = self.state
@@ -214,7 +254,7 @@ class Search:
             if job.state != "paused":
                 return True
             self.wakes.append(Wake(waiter, self._now))
-        elif job.state != "running" or job.leased_by != waiter.payload["run"]:  # Or it is about to park.
+        elif not waiter.is_parking:
             self.stale.append(waiter.name)
         return False
 

@@ -87,6 +87,7 @@ class RetentionMixin(StoreMixin):
             "kept_with_job": list(JOB_SIGNALS),
             "kept_while_unfinished": list(select(Place.SCOPE, Lifetime.UNFINISHED)),
             "kept_for_recipient": list(select(Place.SCOPE, Lifetime.RECIPIENT)),
+            "kept_in_line": list(select(Place.SCOPE, Lifetime.LINE)),
         }
         params = {**kept, "older_than": older_than, "page": SIGNALS_PER_PAGE}
         deleted = 0

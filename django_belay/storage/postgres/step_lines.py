@@ -16,7 +16,7 @@ from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import MAX_QUEUES, QUEUE_END, LineState
-from django_belay.storage.base.waking import JobState, Search, Waiter, Wake
+from django_belay.storage.base.waking import FRONT_DEPTH, JobState, Search, Waiter, Wake, find_first_waiters
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.claims import MAX_WAIT_MS
 from django_belay.storage.postgres.locks import timeout_params
@@ -24,22 +24,34 @@ from django_belay.storage.postgres.session import StoreMixin, Transaction, atomi
 
 
 class StepLineMixin(StoreMixin):
-    def has_step_lines(self) -> bool:
-        return True
+    def book_without_line(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime | None:
+        return None
 
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, due_at: datetime, now: datetime
+        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
     ) -> None:
-        state = LineState.start(limit, due_at)
+        state = LineState.start(limit, now)
         params = {"name": name, "waiter": _dump(waiter), "ticket": ticket, "state": _dump(asdict(state))}
         self.session.run_together(["lock_step_line", "join_step_line"], _get_params(limit, now=now, **params))
 
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
-        return [name for name, *_ in self.session.run("read_waiters", _get_head_params(limit))]
+        rows = self.session.run("read_waiters", _get_head_params(limit) | {"depth": FRONT_DEPTH})
+        return find_first_waiters([Waiter(name, payload, JobState(*job)) for name, payload, *job in rows])
 
-    def list_step_lines(self, quotas: Mapping[str, str], *, due_at: datetime | None) -> list[tuple[str, str]]:
+    def list_step_lines(
+        self, quotas: Mapping[str, str], *, due_at: datetime | None
+    ) -> list[tuple[str, str, str]]:
         params = {"line_scope": LINE_SCOPE, "quotas": _dump(quotas), "due_ms": due_at and to_ms(due_at)}
-        return [(name, key_hash) for name, key_hash in self.session.run("list_step_lines", params)]
+        return [(name, key, quota) for name, key, quota in self.session.run("list_step_lines", params)]
 
     def wake_step_waiters(
         self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime

@@ -3,20 +3,22 @@
 import asyncio
 from dataclasses import replace
 from datetime import timedelta
+from itertools import chain
 
 import pytest
 
 from django_belay import step
 from django_belay.contract import envelope
-from django_belay.contract.actions import Cancel, Freeze, Reschedule, Unfreeze
+from django_belay.contract.actions import Cancel, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.admission import Limits, Partition, Rate
-from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK
+from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
 from django_belay.records.reserved import LINE_SCOPE
-from django_belay.records.slices import to_ms
+from django_belay.records.slices import hash_key, to_ms
+from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import get_scope
-from django_belay.storage.base import ClaimRound, Demand, NewStep, waking
+from django_belay.storage.base import ClaimRound, Demand, NewStep, QueueRow, waking
 from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.workbench import Workbench, claim_unlimited
 
@@ -139,6 +141,7 @@ def test_cancelled_backlog_delays_nobody(site, monkeypatch):
 
 def test_backlog_follows_a_raised_limit(site):
     site.add("a", 4)
+    waker.wake_due(site.bench.services)
     assert site.store.list_step_lines({"api": "2/60"}, due_at=site.clock.now()) == []
     site.deploy(5)
     waker.wake_due(site.bench.services)
@@ -182,7 +185,75 @@ def test_queue_without_a_worker_takes_one_turn(site):
     site.add("unserved", 4, queue="other")
     site.add("a", 5)
     assert site.serve(3, queues=["default"]) == [["a"], ["a", "a"], ["a", "a"]]
-    assert site.serve(3) == [["unserved"], ["unserved", "unserved"], ["unserved"]]
+    assert site.serve(3) == [["unserved", "unserved"], ["unserved", "unserved"], []]
+
+
+def test_job_that_cannot_be_claimed_does_not_leave_the_limit_idle(site):
+    stuck = site.add("stuck", 2)
+    site.add("a", 3)
+    site.control(Move(queue="nobody"), stuck)
+    assert site.serve(3) == [[], ["a", "a"], ["a"]]
+
+
+def test_job_that_cannot_be_claimed_does_not_cost_its_queue_every_turn(site):
+    site.control(Move(queue="nobody"), site.add("stuck"))
+    site.add("a")
+    site.add("b", 14, queue="other")
+    assert "a" in chain(*site.serve(waking.MAX_LATE_PERIODS + 2))
+
+
+@pytest.mark.parametrize("reason", ["paused", "cancelled", "frozen", None])
+def test_step_waits_in_place_unless_a_parked_job_could_use_the_unit(site, reason):
+    parked = site.add("parked", 2, queue="other")
+    site.bench.services = replace(site.bench.services, skips_backoffs=False)
+    site.bench.hook()
+    if reason == "paused":
+        site.bench.services.queues.apply([QueueRow(name="other", opts={}, paused=True)])
+    elif reason:
+        site.control(Cancel() if reason == "cancelled" else Freeze(), parked)
+    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
+    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
+    site.add("new")
+    assert site.calls == (["new"] if reason else [])
+
+
+@pytest.mark.parametrize("rates", [{}, {"renamed": (Rate(allowed=9, period_s=60, strict=True),)}])
+def test_backlog_of_a_removed_limit_is_woken(site, rates):
+    site.add("a", 3)
+    site.bench = Workbench(site.store, site.clock, rates=rates)
+    site.bench.define(step(name="call", rate=next(iter(rates), None))(lambda name: site.calls.append(name)))
+    loop = waker.Waker(site.bench.services)
+    for seconds in 64, 11, 11:
+        site.clock.advance(seconds)
+        loop.run()
+        site.work()
+    loop.run()
+    assert (site.calls, site.store.list_signals(LINE_SCOPE)) == (["a"] * 3, [])
+    assert loop.get_delay_s() == (waker.INTERVAL_S if rates else waker.UNUSED_INTERVAL_S)
+
+
+def test_pruning_keeps_the_line(site):
+    site.add("a", 2)
+    site.store.prune_signals(older_than=site.clock.now())
+    assert site.serve() == [["a", "a"]]
+
+
+def test_job_that_joins_after_a_pause_is_lifted_is_woken(site, monkeypatch):
+    limit, join = StepLimit(name="api", allowed=2, period_s=60, key_hash=hash_key("")), Throttles.join_lines
+
+    def lift_and_join(*arguments):
+        assert site.store.lift_step_pauses(limit.pause_bucket, now=site.clock.now()) == 1
+        join(*arguments)
+
+    now = site.clock.now()
+    site.store.debit_counters([(limit.pause_bucket, to_ms(now + timedelta(hours=5)), 1)], now=now)
+    with monkeypatch.context() as patch:
+        patch.setattr(Throttles, "join_lines", lift_and_join)
+        site.add("a")
+    site.clock.advance(CYCLE)
+    waker.wake_due(site.bench.services)
+    site.work()
+    assert site.calls == ["a"]
 
 
 def test_job_that_nothing_wakes_asks_again_and_keeps_its_place(site):
@@ -237,5 +308,5 @@ def test_jobs_wake_themselves_while_the_journal_has_an_older_owner(remote_store,
     for name in ("has_step_lines", "join_step_line", "list_step_lines", "wake_step_waiters"):
         monkeypatch.delitem(dispatcher.OPERATIONS, name)
     site = Site(remote_store, clock)
-    site.add("a", 3)
-    assert site.serve(2) == [["a", "a"], ["a"]]
+    site.add("a", 7)
+    assert (list(chain(*site.serve(4))), site.runs) == (["a"] * 7, 14)

@@ -211,7 +211,12 @@ def test_prune_signals_reads_one_page_of_those_that_are_kept(connection: psycopg
         {"now": NOW},
     )
     connection.execute("ANALYZE belay_jobs, belay_signals")
-    params: dict[str, Any] = {"kept_with_job": [], "kept_while_unfinished": [], "kept_for_recipient": []}
+    params: dict[str, Any] = {
+        "kept_with_job": [],
+        "kept_while_unfinished": [],
+        "kept_for_recipient": [],
+        "kept_in_line": [],
+    }
     params |= {"older_than": NOW, "page": 100, "limit": 500}
     for since, get_plan in product((None, NOW - timedelta(hours=1)), (explain, explain_generic)):
         assert_reads_few_rows(get_plan(connection, "prune_signals", {**params, "since": since}))

@@ -87,7 +87,6 @@ class _Place(NamedTuple):
     name: str
     units: int
     ticket: int
-    due_at: datetime
 
 
 @dataclass(eq=False)
@@ -151,9 +150,7 @@ class Throttles:
         for usage in list(self.usage.values()):
             if ready_at and (place := usage.place) and place.until in awaited:
                 waiter = step_lines.build_waiter(ready_at, attempt.run.job.leased_by, place.units)
-                join = partial(
-                    attempt.services.storage.join_step_line, ticket=place.ticket, due_at=place.due_at
-                )
+                join = partial(attempt.services.storage.join_step_line, ticket=place.ticket)
                 with attempt.run.engine():
                     attempt.write(join, place.limit, place.name, waiter)
 
@@ -247,7 +244,7 @@ class Throttle:
             if place and not self._must_stay():
                 if place.retry_at > self._services.clock.now():
                     raise Throttled(place.until, place.retry_at)
-                # Nothing can wake a job that is still running, so it goes by the time at which it began to wait.
+                # Nothing can wake a job that is still running, so date its ticket from when it began to wait.
                 self._usage.place, self._usage.has_turn = None, True
                 self._usage.ticket = make_ticket(
                     self._attempt.run.job.id, self._usage.since or place.retry_at
@@ -273,7 +270,7 @@ class Throttle:
         return refusal
 
     def _make_ticket(self) -> int:
-        """Return a ticket that goes by priority, unless that could take the unit of a job from the line."""
+        """Return a ticket that is ordered by priority if no job is parked, and otherwise by time."""
         job = self._attempt.run.job
         minutes = min(max(job.priority, -MAX_PRIORITY), MAX_PRIORITY) if self._usage.is_line_empty else 0
         return make_ticket(job.id, self._asked_at + timedelta(minutes=minutes))
@@ -331,6 +328,9 @@ class Throttle:
         """Return whether a job in the line comes before this one. This blocks."""
         with self._attempt.run.engine():
             first = self._attempt.steps.retry(partial(self._services.storage.list_first_waiters, self._limit))
+        key_hash, queues = self._limit.key_hash, self._services.queues.paused_everywhere
+        paused = {step_lines.get_queue_prefix(key_hash, queue) for queue in queues}
+        first = [name for name in first if name[:QUEUE_END] not in paused]
         lane = self._get_lane()
         self._usage.is_line_empty = not first
         for name in first:
@@ -355,7 +355,7 @@ class Throttle:
         return is_in_limited_step or self._attempt.steps.find_uncommitted() is not None
 
     def _count_turn_units(self) -> int:
-        """Return the length of a turn. A job that cannot wait a whole period in place can use only one's units."""
+        """Return the length of a turn: at most one period's calls if the job cannot wait a period in place."""
         calls = len(self._usage.calls)
         units = min(calls, math.isqrt(4 * calls))
         return units if self._limit.cycle <= self._max_wait else min(units, self._limit.allowed)
@@ -367,21 +367,24 @@ class Throttle:
         since = usage.since = usage.since or self._asked_at
         room_at = self._refusal.without_tickets().find_room(limit, 1, now)
         retry_at = max(room_at, now + RENEWAL)
-        with self._attempt.run.engine():
-            if usage.until is None or usage.until <= retry_at:
-                usage.until = from_ms(to_ms(self._find_fallback(self._refusal, now - since, retry_at)))
-                self._record_place(since, usage.until)
         # A job that comes from a sleep or a signal may make only one call before its next wait.
         units = self._count_turn_units() if usage.served or usage.has_turn else 1
+        with self._attempt.run.engine():
+            if usage.until is None or usage.until <= retry_at:
+                usage.until = from_ms(to_ms(self._find_fallback(now - since, retry_at, units)))
+                self._record_place(since, usage.until)
         name = step_lines.get_waiter_name(self._get_lane(), since, self._attempt.run.job.id)
-        usage.place = _Place(usage.until, retry_at, limit, name, units, self._ticket, room_at - LEAD)
+        usage.place = _Place(usage.until, retry_at, limit, name, units, self._ticket)
         usage.has_turn, usage.served, usage.ticket = False, 0, None
         raise Throttled(usage.until, retry_at)
 
-    def _find_fallback(self, refusal: Refusal, waited: timedelta, retry_at: datetime) -> datetime:
-        if not self._attempt.steps.retry(self._services.storage.has_step_lines):
-            return max(retry_at, refusal.find_room(self._limit, 1, self._services.clock.now()))
-        return retry_at + (FIRST_FALLBACK if waited < FIRST_FALLBACK else LATER_FALLBACK)
+    def _find_fallback(self, waited: timedelta, retry_at: datetime, units: int) -> datetime:
+        limit, storage = self._limit, self._services.storage
+        book = partial(
+            storage.book_without_line, earliest=retry_at, length=limit.cycle * units / limit.allowed
+        )
+        booked = self._attempt.write(book, limit, self._ticket, self._attempt.run.job.id)
+        return booked or retry_at + (FIRST_FALLBACK if waited < FIRST_FALLBACK else LATER_FALLBACK)
 
     def _record_place(self, since: datetime, until: datetime) -> None:
         steps, number = self._attempt.steps, 1

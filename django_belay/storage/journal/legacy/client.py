@@ -102,17 +102,29 @@ class OlderOwnerFallbacks(JournalOperations):
         with suppress(UnknownOperation):  # It expires within seconds.
             super().drop_step_ticket(limit, ticket, now=now)
 
-    def has_step_lines(self) -> bool:
-        try:
-            return super().has_step_lines()
-        except UnknownOperation:
-            return False
+    def book_without_line(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime | None:
+        with suppress(UnknownOperation):
+            if self.has_step_lines():
+                return None
+        if not limit.others:
+            with suppress(UnknownOperation):
+                return self.book_turn(limit, ticket, job_id, earliest=earliest, length=length, now=now)
+        return earliest  # The owner cannot count this limit at all.
 
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, due_at: datetime, now: datetime
+        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
     ) -> None:
-        with suppress(UnknownOperation):  # The job has parked only until the limit has room.
-            super().join_step_line(limit, name, waiter, ticket=ticket, due_at=due_at, now=now)
+        with suppress(UnknownOperation):  # The job has parked until the time that it booked.
+            super().join_step_line(limit, name, waiter, ticket=ticket, now=now)
 
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
         try:
@@ -120,7 +132,9 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return []
 
-    def list_step_lines(self, quotas: Mapping[str, str], *, due_at: datetime | None) -> list[tuple[str, str]]:
+    def list_step_lines(
+        self, quotas: Mapping[str, str], *, due_at: datetime | None
+    ) -> list[tuple[str, str, str]]:
         try:
             return super().list_step_lines(quotas, due_at=due_at)
         except UnknownOperation:
@@ -192,7 +206,7 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return [stats.queue for stats in self.queue_stats(now=datetime.now(UTC))]
 
-    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
+    def list_queue_kinds(self) -> list[tuple[str, str, str]] | None:
         try:
             return super().list_queue_kinds()
         except UnknownOperation:

@@ -95,7 +95,7 @@ class RateOperations(Operations):
         length: timedelta,
         now: datetime,
     ) -> datetime:
-        """Exchange a ticket for a turn after all that are booked. Only the workers of 1.2 call this."""
+        """Exchange a ticket for a turn after all that are booked. This serves the workers of 1.2."""
         delete_ticket(txn, limit, ticket)
         name = f"{limit.identity}:{limit.quota}"
         start = to_datetime(floor_ms(earliest))

@@ -205,6 +205,8 @@ def _is_needed(txn: Transaction, key: str) -> bool:
     job_id = find_signal_job(key)
     if job_id is not None:
         return txn.has(job_id)
+    if scope.startswith(select(Place.SCOPE, Lifetime.LINE)):
+        return True
     if scope.startswith(select(Place.SCOPE, Lifetime.UNFINISHED)):
         scope = f"job:{name}"
     if scope in select(Place.SCOPE, Lifetime.RECIPIENT):

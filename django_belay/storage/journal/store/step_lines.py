@@ -15,7 +15,8 @@ from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import MAX_QUEUES, QUEUE_END, LineState
-from django_belay.storage.base.waking import JobState, Search, Waiter, Wake
+from django_belay.storage.base.marks import read
+from django_belay.storage.base.waking import FRONT_DEPTH, JobState, Search, Waiter, Wake, find_first_waiters
 
 from .operations import Operations, atomic, locked
 from .rates import delete_ticket, put_ticket
@@ -25,8 +26,22 @@ from .transitions import change, signal_key, write_signal
 
 
 class StepLineOperations(Operations):
+    @read()
     def has_step_lines(self) -> bool:
+        """Answer a client that asks whether the owner is newer than 1.2."""
         return True
+
+    def book_without_line(
+        self,
+        limit: StepLimit,
+        ticket: int,
+        job_id: int,
+        *,
+        earliest: datetime,
+        length: timedelta,
+        now: datetime,
+    ) -> datetime | None:
+        return None
 
     @atomic("debit_rate")
     def join_step_line(
@@ -37,30 +52,31 @@ class StepLineOperations(Operations):
         waiter: JSON,
         *,
         ticket: int,
-        due_at: datetime,
         now: datetime,
     ) -> None:
         delete_ticket(txn, limit, ticket)
         write_signal(txn, step_lines.get_scope(limit.name), name, waiter)
         row = txn.table_row("signals", signal_key(LINE_SCOPE, limit.identity))
-        if row is None or row["payload"]["due"] > to_ms(due_at):
-            state = row["payload"] if row else asdict(LineState.start(limit, due_at))
-            write_signal(txn, LINE_SCOPE, limit.identity, {**state, "due": to_ms(due_at)})
+        if row is None or row["payload"]["due"] > to_ms(now):
+            state = row["payload"] if row else asdict(LineState.start(limit, now))
+            write_signal(txn, LINE_SCOPE, limit.identity, {**state, "due": to_ms(now)})
 
     @locked
     def list_first_waiters(self, txn: Transaction, limit: StepLimit) -> list[str]:
-        return _Reader(txn, limit).list_heads()
+        reader, names = _Reader(txn, limit), step_lines.get_range(limit.key_hash)
+        return find_first_waiters(
+            reader.read_waiters(*names, width=QUEUE_END, groups=MAX_QUEUES, depth=FRONT_DEPTH)
+        )
 
     @locked
     def list_step_lines(
         self, txn: Transaction, quotas: Mapping[str, str], *, due_at: datetime | None
-    ) -> list[tuple[str, str]]:
+    ) -> list[tuple[str, str, str]]:
         signals = self.memory.state.signals
         return [
-            (line.name, line.key_hash)
+            (line.name, line.key_hash, line.quota)
             for line in (LineState(**signals[key]["payload"]) for key in signals.list_keys(LINE_SCOPE))
-            if line.name in quotas
-            and (due_at is None or line.due <= to_ms(due_at) or line.quota != quotas[line.name])
+            if due_at is None or line.due <= to_ms(due_at) or line.quota != quotas.get(line.name, line.quota)
         ]
 
     @atomic("debit_rate")

@@ -19,7 +19,8 @@ WITH next_page AS MATERIALIZED (
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1) IS NULL
-     AND CASE WHEN s.scope = ANY(%(kept_for_recipient)s::text[]) THEN (
+     AND CASE WHEN s.scope ^@ ANY(%(kept_in_line)s::text[]) THEN 1
+              WHEN s.scope = ANY(%(kept_for_recipient)s::text[]) THEN (
            SELECT 1 FROM belay_jobs AS j
             WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled') AND {may_receive})
          END IS NULL
