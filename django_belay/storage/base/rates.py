@@ -25,6 +25,10 @@ class RateStorage(Protocol):
     ) -> Refusal | None:
         """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason."""
 
+    @read()
+    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
+        """Return whether a ticket is stored, even if it has expired."""
+
     @write(repeatable=True)
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         """Delete a ticket, if it is stored."""

@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from itertools import chain, groupby, zip_longest
+from itertools import chain, groupby, takewhile, zip_longest
 from typing import Any, Final, NamedTuple, Protocol
 
 from django_belay.records import step_lines
@@ -61,6 +61,7 @@ class JobState(NamedTuple):
     state: str | None = None
     ready_at: datetime | None = None
     leased_by: str | None = None
+    queue: str | None = None
 
     def is_parked_until(self, ms: int) -> bool:
         # The journal rounds up to a millisecond.
@@ -151,11 +152,9 @@ class Search:
         if self._room:
             self._find_late_lanes()
             self._release_late_lanes(MAX_LATE_PERIODS * max(self._period, MAX_GRACE))
-            prefixes = {step_lines.get_queue_prefix(limit.key_hash, queue) for queue in skipped}
-            heads = [head for head in heads if head[:QUEUE_END] not in prefixes]
-            self._take_turns(heads)
+            self._take_turns(heads, skipped)
             if self._room > 0 and self._release_late_lanes(self._period):
-                self._take_turns(heads)
+                self._take_turns(heads, skipped)
             self._give_tickets()
         # Tickets are left out, because their callers may never use them.
         free_at = usage.without_tickets().find_room(limit, 1, now) - self._lead
@@ -185,10 +184,16 @@ class Search:
             del self.state.watched[lane]
         return bool(lanes)
 
-    def _take_turns(self, heads: Sequence[str]) -> None:
+    def _take_turns(self, heads: Sequence[str], skipped: Collection[str]) -> None:
         state = self.state
         ordered = sorted(heads, key=lambda head: (head[:QUEUE_END] <= state.queue, head))
-        queues = deque(map(self._walk_queue, ordered))
+        prefixes = {step_lines.get_queue_prefix(self._limit.key_hash, queue) for queue in skipped}
+
+        def may_run(waiter: Waiter) -> bool:
+            """A skipped queue ends at its first job that has not been moved out of it."""
+            return waiter.name[:QUEUE_END] not in prefixes or waiter.job.queue not in skipped
+
+        queues = deque(takewhile(may_run, self._walk_queue(head)) for head in ordered)
         while queues and self._room > 0 and not self._is_cut_short:
             queue = queues.popleft()
             if waiter := next(queue, None):

@@ -48,6 +48,10 @@ class RateMixin(StoreMixin):
         ]
         return join_refusals(parts)
 
+    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
+        params = {"bucket": limit.ticket_bucket, "first": ticket, "last": ticket}
+        return bool(self.session.run("read_counters", params))
+
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         self.session.run("drop_step_ticket", {"ticket_bucket": limit.ticket_bucket, "ticket": ticket})
 

@@ -172,13 +172,40 @@ def test_rescheduled_job_waits_for_its_new_time_and_keeps_its_place(site):
     site.control(Reschedule(ready_at=site.clock.now()), now)
     site.work()
     assert site.serve() == [["now", "other"]]
+    site.clock.advance(CYCLE / 2)
+    site.work()
     assert site.serve() == [["later", "other"]]
+
+
+def test_rescheduled_job_does_not_overtake_by_waiting_in_place(site):
+    site.add("first", 2)
+    rescheduled = site.add("rescheduled", priority=3)
+    site.bench.services = replace(site.bench.services, skips_backoffs=False)
+    site.bench.hook()
+    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
+    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
+    site.control(Reschedule(ready_at=site.clock.now()), rescheduled)
+    site.work()
+    assert site.serve(2) == [["first", "first"], ["rescheduled"]]
 
 
 def test_paused_queue_is_passed_over(site):
     site.add("paused", 2, queue="other")
     site.add("a", 2)
     assert site.serve(2, skipped=["other"]) + site.serve() == [["a", "a"], [], ["paused", "paused"]]
+
+
+def test_jobs_that_are_moved_out_of_a_paused_queue_are_woken(site):
+    moved = site.add("moved", 3, queue="other")
+    site.add("paused", queue="other")
+    site.control(Move(queue="default"), moved)
+    assert site.serve(3, skipped=["other"]) == [["moved", "moved"], ["moved"], []]
+
+
+def test_jobs_that_are_woken_after_their_fallback_use_their_tickets(site):
+    site.add("a", 2)
+    site.clock.advance(2 * FIRST_FALLBACK)
+    assert site.serve() == [["a", "a"]]
 
 
 def test_queue_without_a_worker_takes_one_turn(site):

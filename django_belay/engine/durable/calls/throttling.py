@@ -98,6 +98,7 @@ class _Usage:
         served: The units taken since the run began or last left a call to park.
         has_turn: Whether the job was woken before taking those.
         ticket: The ticket for the first call of the turn.
+        unchecked_ticket: The ticket that is stored if the job was woken, and not rescheduled or retried.
         since: When the job first parked for its next unit, which gives it its place in the line.
         until: The fallback that was last recorded for that wait.
         place: Set when a call is left to park. The job's other tasks do not ask before its ``retry_at``.
@@ -108,6 +109,7 @@ class _Usage:
     served: int = 0
     has_turn: bool = False
     ticket: int | None = None
+    unchecked_ticket: int | None = None
     since: datetime | None = None
     until: datetime | None = None
     place: _Place | None = None
@@ -137,8 +139,8 @@ class Throttles:
             ):
                 usage = self.usage[record["booking"]] = _Usage()
                 usage.since, usage.until = from_ms(record["since"]), from_ms(record["until"])
-                if job.ready_at and job.ready_at < usage.until:
-                    usage.has_turn, usage.ticket = True, make_ticket(job.id, job.ready_at)
+                if job.ready_at and job.ready_at != usage.until:
+                    usage.unchecked_ticket = make_ticket(job.id, job.ready_at)
 
     def join_lines(self, attempt: Attempt, error: BaseException) -> None:
         """If ``error`` parks the job, join the line of each limit that it waits for. This blocks."""
@@ -240,6 +242,7 @@ class Throttle:
             if self._counted_at is not None:
                 self._move_unit(self._counted_at)
                 return None
+            self._check_turn()
             place = self._usage.place
             if place and not self._must_stay():
                 if place.retry_at > self._services.clock.now():
@@ -251,6 +254,15 @@ class Throttle:
                 )
             self._refusal = self._attempt.write(self._take_unit)
         return None if self._refusal is None else self._plan_wait(self._refusal)
+
+    def _check_turn(self) -> None:
+        """Start a turn if this limit's line woke the job. This blocks."""
+        usage = self._usage
+        ticket, usage.unchecked_ticket = usage.unchecked_ticket, None
+        if ticket and self._attempt.steps.retry(
+            partial(self._services.storage.has_step_ticket, self._limit, ticket)
+        ):
+            usage.has_turn, usage.ticket = True, ticket
 
     def _take_unit(self, *, now: datetime) -> Refusal | None:
         if not self._ticket:

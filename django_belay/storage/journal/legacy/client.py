@@ -98,6 +98,12 @@ class OlderOwnerFallbacks(JournalOperations):
             _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
             return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
 
+    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
+        try:
+            return super().has_step_ticket(limit, ticket)
+        except UnknownOperation:
+            return False
+
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         with suppress(UnknownOperation):  # It expires within seconds.
             super().drop_step_ticket(limit, ticket, now=now)
@@ -206,7 +212,7 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return [stats.queue for stats in self.queue_stats(now=datetime.now(UTC))]
 
-    def list_queue_kinds(self) -> list[tuple[str, str, str]] | None:
+    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
         try:
             return super().list_queue_kinds()
         except UnknownOperation:

@@ -15,7 +15,7 @@ from django_belay.storage.base.marks import write
 from . import transitions
 from .claims import add_to_counter, build_rate_admission
 from .memory import rate_key
-from .operations import Operations, atomic
+from .operations import Operations, atomic, locked
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
 
@@ -77,6 +77,10 @@ class RateOperations(Operations):
         """The RPC form of :meth:`take_step_unit` for several quotas. An encoded ``Refusal`` describes only one."""
         refusal = self.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
         return list(refusal.parts) if isinstance(refusal, JointRefusal) else [refusal] if refusal else []
+
+    @locked
+    def has_step_ticket(self, txn: Transaction, limit: StepLimit, ticket: int) -> bool:
+        return txn.table_row("rate", rate_key(limit.ticket_bucket, ticket)) is not None
 
     @atomic("debit_rate")
     def drop_step_ticket(self, txn: Transaction, limit: StepLimit, ticket: int, *, now: datetime) -> None:

@@ -128,7 +128,9 @@ class _Reader:
 
     def read_jobs(self, job_ids: Sequence[int]) -> list[JobState]:
         return [
-            JobState(row["state"], to_datetime(row["ready_at"] or 0), row["leased_by"]) if row else JobState()
+            JobState(row["state"], to_datetime(row["ready_at"] or 0), row["leased_by"], row["queue"])
+            if row
+            else JobState()
             for row in map(self._jobs.get, job_ids)
         ]
 
