@@ -15,6 +15,7 @@ from django_belay.contract.outcome import Awaiting
 from django_belay.engine.execution.on_failure import defer_failure
 from django_belay.engine.supervisor import cleanups, main
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
+from django_belay.engine.supervisor.waker import wake_due
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import RetryAfter
 from django_belay.storage.base import JobFilter
@@ -98,6 +99,7 @@ def test_job_that_was_parked_by_a_limit_counts_as_work(store, clock, cause):
     assert bench.run_once(sync, max_attempts=20).attempt == 0
     assert not exits(bench)
     clock.advance(600)
+    wake_due(bench.services)
     assert bench.run().state == "ready"
     assert exits(bench)
 
