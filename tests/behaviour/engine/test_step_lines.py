@@ -222,6 +222,15 @@ def test_job_that_cannot_be_claimed_does_not_leave_the_limit_idle(site):
     assert site.serve(3) == [[], ["a", "a"], ["a"]]
 
 
+def test_many_blocked_tenants_do_not_stop_a_fair_queue(site, monkeypatch):
+    monkeypatch.setattr(waking, "MAX_WATCHED", 2)
+    for tenant in "xy":
+        site.control(Move(queue="nobody"), site.add(tenant, queue="fair"))
+    assert site.serve() == [[]]
+    site.add("new", queue="fair")
+    assert site.serve() == [["new"]]
+
+
 def test_job_that_cannot_be_claimed_does_not_cost_its_queue_every_turn(site):
     site.control(Move(queue="nobody"), site.add("stuck"))
     site.add("a")
