@@ -207,7 +207,7 @@ PROTECTIONS: Final = (
         "engine/durable/calls/step_call.py",
         "keys.format_key(self._attempt.job, self._key_record.key_name)",
         "keys.format_key(self._attempt.job, self._name)",
-        "tests/integration/api/test_recovery_model.py::test_deployment_never_moves_money[12]",
+        "tests/integration/api/test_recovery_model.py::test_deployment_never_moves_money[19]",
     ),
     Protection(
         "deployment model: a mismatch freezes the job",

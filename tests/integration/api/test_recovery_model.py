@@ -21,8 +21,8 @@ from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_
 pytestmark = [pytest.mark.needs_owner, pytest.mark.django_db(transaction=True)]
 
 QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 30
-#: Seed 12 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
-QUICK_DEPLOYMENT_SEEDS = (0, 12, 423)
+#: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
+QUICK_DEPLOYMENT_SEEDS = (0, 19, 423)
 
 
 def list_seeds(quick):
