@@ -213,6 +213,9 @@ def _read_delays(request: RetryAfter, job: Job, now: datetime) -> list[timedelta
     if value is None or (isinstance(value, str) and not value.strip()):
         return []
     parts = _SEPARATOR.split(value) if isinstance(value, str) and as_seconds(value) is None else [value]
+    if len(parts) > 1:
+        with suppress(ValueError):  # An ISO time can have a decimal comma.
+            parts = [datetime.fromisoformat(str(value)).isoformat()]
     delays = _read_each(parts, now)
     if len(delays) < len(parts):  # The commas may belong to one date.
         delays = _read_each([value], now) or delays

@@ -25,7 +25,7 @@ class Lifetime(Enum):
     UNFINISHED = "Its job is unfinished"
     RECIPIENT = "An unfinished job can receive it"
     TTL = "It is newer than `SIGNAL_TTL`"
-    LINE = "A worker has yet to find it obsolete"
+    LINE = "No worker has removed it from the line"
     LIMIT = "It counts toward a rate limit"
     QUEUE = "Its queue has the option"
     ALWAYS = "The database exists"

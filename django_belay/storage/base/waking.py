@@ -5,7 +5,7 @@ A woken job gets a ticket, which keeps its unit from later callers until the job
 
 A late job may be in a queue that has no worker or no free slot. Its lane is passed over until it has been claimed,
 so that it does not keep taking units from the others. The rest of the lane may be able to run, though, so it gets
-another turn after one period if nobody else wants the units, and after a few in any case.
+another turn after one period or a minute if nobody else wants the units, and after a few in any case.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ MAX_CURSORS: Final = 100
 MIN_GRACE, MAX_GRACE = timedelta(seconds=1), timedelta(seconds=10)
 #: A late lane is passed over for at most this many periods. A period counts as at least ``MAX_GRACE``.
 MAX_LATE_PERIODS: Final = 5
+#: The longest time for which a late lane is passed over while nobody else wants the units.
+MAX_IDLE: Final = timedelta(minutes=1)
 #: The shortest and the longest time between searches.
 MIN_GAP, MAX_GAP = timedelta(milliseconds=100), timedelta(hours=1)
 #: The time after a search that found room but no job.
@@ -153,7 +155,7 @@ class Search:
             self._find_late_lanes()
             self._release_late_lanes(MAX_LATE_PERIODS * max(self._period, MAX_GRACE))
             self._take_turns(heads, skipped)
-            if self._room > 0 and self._release_late_lanes(self._period):
+            if self._room > 0 and self._release_late_lanes(min(self._period, MAX_IDLE)):
                 self._take_turns(heads, skipped)
             self._give_tickets()
         # Tickets are left out, because their callers may never use them.

@@ -222,6 +222,15 @@ def test_job_that_cannot_be_claimed_does_not_leave_the_limit_idle(site):
     assert site.serve(3) == [[], ["a", "a"], ["a"]]
 
 
+def test_job_that_cannot_be_claimed_does_not_leave_a_long_period_idle(site):
+    stuck = site.add("stuck", 2)
+    site.add("a")
+    site.control(Move(queue="nobody"), stuck)
+    site.deploy(2)
+    site.bench.services.options.rates["api"] = (Rate(allowed=2, period_s=1800, strict=True),)
+    assert "a" in chain(*site.serve(3))
+
+
 def test_many_blocked_tenants_do_not_stop_a_fair_queue(site, monkeypatch):
     monkeypatch.setattr(waking, "MAX_WATCHED", 2)
     for tenant in "xy":

@@ -75,6 +75,7 @@ LATER = NOW + timedelta(seconds=90)
         (LATER.replace(tzinfo=None).isoformat(), 90),
         (int(LATER.timestamp() * 1000), 90),
         (LATER.strftime("%b %d, %Y %H:%M:%S GMT"), 90),
+        (LATER.strftime("%Y-%m-%dT%H:%M:%S,123456"), 90.123456),
         ("90,", 90),
         ("90, soon", 90),
         ("90, 90", 90),

@@ -84,7 +84,7 @@ def check_error(calls: Calls, error: Exception, give_up_on: tuple[type[BaseExcep
     if call := calls.history.find_unreached() or _find_skipped_wait(calls):
         difference = (
             f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached. "
-            "Its code has changed, or data that it reads outside steps has."
+            "Either its code or the data that it reads outside steps has changed."
         )
         calls.steps.divergences.mark(error, difference)
 
