@@ -15,7 +15,7 @@ from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK, Throttl
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
 from django_belay.records.reserved import LINE_SCOPE
-from django_belay.records.slices import hash_key, to_ms
+from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import get_scope
 from django_belay.storage.base import ClaimRound, Demand, NewStep, QueueRow, waking
@@ -187,6 +187,19 @@ def test_rescheduled_job_does_not_overtake_by_waiting_in_place(site):
     site.control(Reschedule(ready_at=site.clock.now()), rescheduled)
     site.work()
     assert site.serve(2) == [["first", "first"], ["rescheduled"]]
+
+
+def test_job_in_a_slow_queue_keeps_its_turn_after_its_ticket_is_pruned(site):
+    site.add("slow", queue="other")
+    site.add("a", 12)
+    site.serve(4, queues=["default"])
+    site.store.prune_rate(older_than=site.clock.now() - RATE_TTL)
+    site.bench.services = replace(site.bench.services, skips_backoffs=False)
+    site.bench.hook()
+    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
+    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
+    site.work(queues=["other"])
+    assert site.calls == ["slow"]
 
 
 def test_paused_queue_is_passed_over(site):

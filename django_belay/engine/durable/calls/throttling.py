@@ -62,6 +62,8 @@ FIRST_FALLBACK, LATER_FALLBACK = timedelta(minutes=45), timedelta(days=1)
 HEAD_START = 2 * LEAD
 #: While nobody is parked, each level of priority up to this many moves a ticket by a minute.
 MAX_PRIORITY = 1_000
+#: A sweep can prune a ticket this long after it has expired.
+TICKET_RETENTION = timedelta(minutes=1)
 #: A pause is limited to this or the period, in case a header was misread.
 MAX_PAUSE = timedelta(days=1)
 
@@ -259,9 +261,12 @@ class Throttle:
         """Start a turn if this limit's line woke the job. This blocks."""
         usage = self._usage
         ticket, usage.unchecked_ticket = usage.unchecked_ticket, None
-        if ticket and self._attempt.steps.retry(
-            partial(self._services.storage.has_step_ticket, self._limit, ticket)
-        ):
+        if not ticket:
+            return
+        # A job that was due for longer than tickets are kept must get its turn too, or a slow queue would starve.
+        may_be_pruned = self._services.clock.now() - get_ticket_time(ticket) > TICKET_RETENTION
+        is_stored = partial(self._services.storage.has_step_ticket, self._limit, ticket)
+        if may_be_pruned or self._attempt.steps.retry(is_stored):
             usage.has_turn, usage.ticket = True, ticket
 
     def _take_unit(self, *, now: datetime) -> Refusal | None:
