@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -19,6 +20,9 @@ from typing import NamedTuple
 
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
+
+#: The time that a parking run gets to release its connection before another is parked for the same waiter.
+RELEASE_S = 0.4
 
 
 class Hold(NamedTuple):
@@ -45,6 +49,7 @@ class HeldSlots:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._held: dict[Run, Hold] = {}
+        self._freed_at = -math.inf
         self._park_requests: dict[Run, list[Future[None]]] = {}
         self.on_held: Callable[[], None] = lambda: None
 
@@ -87,7 +92,9 @@ class HeldSlots:
     def free_scarce_resource(self) -> None:
         """Park the first of the runs whose connection another job is waiting for."""
         held = self._held.copy()
-        if runs := [run for run, hold in held.items() if hold.can_park and run.holds_scarce_resource()]:
+        runs = [run for run, hold in held.items() if hold.can_park and run.holds_scarce_resource()]
+        if runs and time.monotonic() - self._freed_at > RELEASE_S:
+            self._freed_at = time.monotonic()
             self.park(max(runs, key=held.__getitem__))
 
     def park_all(self) -> None:

@@ -92,13 +92,16 @@ def test_wait_parks_when_another_job_needs_its_connection(make_child, function):
     assert worker.bench.storage.get_job(run.job.id).attempt == 0
 
 
-def test_one_run_that_can_park_frees_a_connection(clock):
+def test_one_run_that_can_park_frees_a_connection(clock, monkeypatch):
     slots, runs = HeldSlots(), [Mock() for _ in range(4)]
     runs[3].holds_scarce_resource.return_value = False
     for served, run in enumerate(runs):
         slots.set_held(run, Hold(served != 2, served, clock.now()))
-    slots.free_scarce_resource()
+    monkeypatch.setattr("django_belay.engine.held_slots.RELEASE_S", 3600)
+    for _ in range(2):  # The first run has yet to release its connection.
+        slots.free_scarce_resource()
     assert list(slots._held) == [runs[0], runs[2], runs[3]]
+    monkeypatch.setattr("django_belay.engine.held_slots.RELEASE_S", -1)
     for _ in range(2):
         slots.free_scarce_resource()
     assert list(slots._held) == runs[2:]
