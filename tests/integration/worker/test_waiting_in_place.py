@@ -57,12 +57,15 @@ def test_option_waits_in_place_except_in_a_transaction_or_for_an_approval(start_
 
 
 @pytest.mark.postgres
-def test_waiting_runs_never_keep_the_last_connection(start_worker):
+def test_waiting_runs_give_their_connections_to_jobs_that_need_them(start_worker):
     start_worker(JOB_CONNECTIONS=2)
     first = long_jobs.asks_to_stay.enqueue("query")
     eventually(lambda: waits_in_place(first))
     handles = [first, *(long_jobs.asks_to_stay.enqueue("query") for _ in range(3))]
-    eventually(lambda: sum(handle.refresh().state == "awaiting" for handle in handles) >= 3)
+    eventually(
+        lambda: all(handle.refresh().state == "awaiting" or waits_in_place(handle) for handle in handles)
+    )
+    eventually(lambda: sum(handle.refresh().state == "awaiting" for handle in handles) >= 2)
 
 
 def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeypatch):
