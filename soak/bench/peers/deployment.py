@@ -77,6 +77,7 @@ class Deployment:
     environment: dict[str, str]
     connection: psycopg.Connection[Any]
     cleanup: ExitStack
+    proxies: list[Distance]
     processes: list[psutil.Popen] = field(default_factory=list)
 
     def call(self, function: str, *arguments: object, timeout: float = 180) -> Any:
@@ -144,6 +145,7 @@ class Testbed:
     port: int
     directory: Path
     interpreters: Mapping[str, Path]
+    python_path: str = str(ROOT)
     templates: dict[tuple[str, str, int], Future[str]] = field(default_factory=dict)
 
     def dsn(self, database: str = "postgres", port: int | None = None) -> str:
@@ -193,6 +195,7 @@ class Testbed:
     def _open(self, case: Case, name: str, *, is_template: bool = False) -> Iterator[Deployment]:
         system, directory = case.system, self.directory / name
         (directory / "log").touch()
+        proxies: list[Distance] = []
         with ExitStack() as cleanup:
 
             def reach(port: int) -> int:
@@ -200,11 +203,12 @@ class Testbed:
                 if not case.is_distant:
                     return port
                 proxy = Distance(lambda: dial({"host": HOST, "port": port}), DISTANCE_MS / 1000)
-                return cleanup.enter_context(proxy).port
+                proxies.append(cleanup.enter_context(proxy))
+                return proxy.port
 
             port = reach(self.port)
             # Inherit no variables that could configure a system or point it at another server.
-            environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+            environment = {"PATH": os.environ["PATH"], "PYTHONPATH": self.python_path}
             environment |= {"BENCH_DSN": self.dsn(name, port), "BENCH_LIMIT": case.limit}
             if system.apps is not None:
                 environment["DJANGO_SETTINGS_MODULE"] = f"{DRIVERS}.settings"
@@ -217,7 +221,7 @@ class Testbed:
             connection = cleanup.enter_context(psycopg.connect(self.dsn(name), autocommit=True))
             try:
                 yield Deployment(
-                    case, self.interpreters[system.name], directory, environment, connection, cleanup
+                    case, self.interpreters[system.name], directory, environment, connection, cleanup, proxies
                 )
             except Exception as error:
                 error.add_note((directory / "log").read_text(errors="replace")[-3000:])

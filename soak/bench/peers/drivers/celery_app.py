@@ -1,5 +1,6 @@
 """The driver for Celery, and for the same tasks on the bridge."""
 
+import itertools
 import os
 
 import django
@@ -41,3 +42,9 @@ def fill(name: str, count: int) -> None:
 
 def time_sends(seconds: float) -> dict[str, float]:
     return probe.time_sends(orm.delay, seconds)
+
+
+def repeat_enqueue() -> None:
+    for number in itertools.count():
+        orm.delay(number)
+        probe.tick()

@@ -1,5 +1,6 @@
 """The django_belay driver. Workers discover it by its name."""
 
+import itertools
 import time
 from pathlib import Path
 from typing import Any
@@ -115,6 +116,17 @@ def send(count: int) -> None:
 
 def time_sends(seconds: float) -> dict[str, float]:
     return probe.time_sends(orm.enqueue, seconds)
+
+
+def repeat_enqueue() -> None:
+    for number in itertools.count():
+        orm.enqueue(number)
+        probe.tick()
+
+
+def repeat_function() -> None:
+    for number in itertools.count():
+        models.increment(number)
 
 
 def time_calls(jobs: int, count: int) -> list[float]:

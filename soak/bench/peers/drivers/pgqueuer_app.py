@@ -54,3 +54,10 @@ async def send(count: int) -> None:
     queries = Queries(await _connect())
     for now in probe.send_times(count):
         await queries.enqueue("noop", str(now).encode())
+
+
+async def repeat_enqueue() -> None:
+    queries = Queries(await _connect())
+    while True:
+        await queries.enqueue("noop", None)
+        probe.tick()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import itertools
 import mmap
@@ -23,15 +24,20 @@ TENANT_LIMIT = 2
 WARM_UP_CALLS = 40  # Enough for new connections to open and for their plans to be cached.
 GATE = "gate"
 LATENCIES = "latencies"
+COUNT_STATE = "COUNT_STATE"  # Set in the processes of soak.bench.counts, which preloads count_tick().
 
 _numbers = itertools.count(1)
 _counter: memoryview | None = None
 _opening = threading.Lock()
+_count_tick = ctypes.PyDLL(None).count_tick if COUNT_STATE in os.environ else None
 
 
 def tick() -> None:
     """Count a job or step in shared memory, without a system call."""
-    (_counter or _open_counter())[0] = next(_numbers)
+    if _count_tick:
+        _count_tick()
+    else:
+        (_counter or _open_counter())[0] = next(_numbers)
 
 
 def _open_counter() -> memoryview:

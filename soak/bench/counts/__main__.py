@@ -1,0 +1,82 @@
+"""Count the instructions, system calls and round trips per job of django_belay, PGQueuer and Celery."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from soak.bench.counts.measure import Counts, build_clock, measure
+from soak.bench.counts.workloads import RECOMMENDED, WORKLOADS
+from soak.bench.peers import servers
+from soak.bench.peers.deployment import Testbed
+from soak.bench.peers.environments import install, output
+from soak.bench.peers.systems import ASYNCPG, CELERY
+from soak.bench.site import ROOT
+
+HEADER = "| Workload | Instructions | Less the loop | System calls | Round trips |\n|---|---|---|---|---|"
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m soak.bench.counts", description=__doc__)
+    add = parser.add_argument
+    add("names", nargs="*", metavar="WORKLOAD", help=f"any of {', '.join(WORKLOADS)} (default: all)")
+    add("--source", type=Path, default=ROOT, help="the directory that has the django_belay package to count")
+    add("--settings", type=json.loads, default={}, help="a JSON object of keys to change in BELAY")
+    add("--runs", type=int, default=1, help="count each workload this many times")
+    args = parser.parse_args()
+    args.names = args.names or list(WORKLOADS)
+    if unknown := [name for name in args.names if name not in WORKLOADS]:
+        parser.error(f"Unknown workloads: {', '.join(unknown)}.")
+    if not (args.source / "django_belay").is_dir():
+        parser.error(f"There is no django_belay package in {args.source}.")
+    needs_redis = any(WORKLOADS[name].case.system is CELERY for name in args.names)
+    if missing := [
+        tool for tool in ["valgrind", "cc"] + ["redis-server"] * needs_redis if not shutil.which(tool)
+    ]:
+        parser.error(f"These programs must be on PATH: {', '.join(missing)}.")
+    return args
+
+
+def format_row(name: str, counts: Counts, baseline: Counts | None) -> str:
+    share = f"{counts.instructions - baseline.instructions:,.0f}" if baseline else ""
+    return (
+        f"| `{name}` | {counts.instructions:,.0f} | {share} | {counts.system_calls:.1f} "
+        f"| {counts.round_trips:.2f} |"
+    )
+
+
+def main() -> None:
+    args = parse_arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    baselines = [baseline for name in args.names if (baseline := WORKLOADS[name].baseline)]
+    settings = RECOMMENDED | args.settings
+    workloads = {name: WORKLOADS[name].with_settings(settings) for name in [*baselines, *args.names]}
+    systems = [workload.case.system for workload in workloads.values()]
+    interpreters = {
+        system.name: install(system, sys.executable) if system is ASYNCPG else Path(sys.executable)
+        for system in systems
+    }
+    with servers.postgres(None) as port, tempfile.TemporaryDirectory(prefix="belay-counts-") as temporary:
+        # A copy can't shadow this tree's drivers, and lets the source be edited during a run.
+        source = Path(temporary, "source")
+        shutil.copytree(args.source / "django_belay", source / "django_belay")
+        output(sys.executable, "-E", "-m", "compileall", "-q", source)
+        clock = build_clock(source)
+        testbed = Testbed(port, Path(temporary), interpreters, python_path=f"{source}:{ROOT}")
+        print(HEADER, flush=True)
+        results: dict[str | None, Counts] = {}
+        for name, workload in workloads.items():
+            list(testbed.build_templates([workload.case]))
+            for _ in range(args.runs if name in args.names else 1):
+                with testbed.deploy(workload.case) as deployment:
+                    results[name] = measure(workload, deployment, clock)
+                print(format_row(name, results[name], results.get(workload.baseline)), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,72 @@
+"""What is counted, and for how many jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from soak.bench.peers.deployment import Case
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DRIVERS, System
+
+#: The README's settings. A case supplies ``QUEUES``.
+RECOMMENDED = {
+    "STRICT_REPLAY": "freeze",
+    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
+    "JOB_LOGS": True,
+}
+#: The jobs that are left after the counted ones, so that no worker sees the end of the backlog.
+SPARE_JOBS = 100
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A command that ticks once per job or step.
+
+    Attributes:
+        warm_up: The jobs that open connections, prepare statements and let Python specialize its code.
+        jobs: The jobs that are counted. Both numbers are multiples of the sizes of claims and groups of acks.
+        baseline: The workload that runs the same function in a loop.
+    """
+
+    case: Case
+    command: str
+    warm_up: int
+    jobs: int
+    baseline: str | None = None
+
+    def with_settings(self, settings: Mapping[str, Any]) -> Workload:
+        """Return the workload with further keys in ``BELAY``, unless it is a peer's."""
+        system = self.case.system
+        if system not in (BELAY, BRIDGE):
+            return self
+        system = replace(system, settings={"BELAY": {**system.settings.get("BELAY", {}), **settings}})
+        return replace(self, case=replace(self.case, system=system))
+
+
+def _drain(system: System, job: str, warm_up: int = 200, jobs: int = 200, **options: Any) -> Workload:
+    case = Case(system, job, backlog=warm_up + jobs + SPARE_JOBS, is_distant=True, **options)
+    command = system.worker.format(concurrency=case.concurrency, processes=case.processes)
+    return Workload(case, command, warm_up, jobs, baseline="loop" if job == "orm" else None)
+
+
+def _repeat(system: System, function: str, job: str = "noop") -> Workload:
+    case = Case(system, job, backlog=0, is_distant=True)
+    return Workload(case, f"{DRIVERS} {system.driver} {function}", warm_up=50, jobs=100)
+
+
+_PREFORK: dict[str, Any] = {"concurrency": 1, "processes": 2, "is_persistent": True}
+WORKLOADS = {
+    "loop": _repeat(BELAY, "repeat_function", "orm"),
+    "noop": _drain(BELAY, "noop"),
+    "enqueue": _repeat(BELAY, "repeat_enqueue"),
+    "orm": _drain(BELAY, "orm", jobs=100),
+    "step": _drain(BELAY, "steps", warm_up=60, jobs=40),
+    "task": _drain(BRIDGE, "orm", warm_up=120, jobs=160, **_PREFORK),
+    "delay": _repeat(BRIDGE, "repeat_enqueue"),
+    "pgqueuer-noop": _drain(ASYNCPG, "noop"),
+    "pgqueuer-enqueue": _repeat(ASYNCPG, "repeat_enqueue"),
+    "celery-noop": _drain(CELERY, "noop", warm_up=120, jobs=160, **_PREFORK),
+    "celery-task": _drain(CELERY, "orm", warm_up=120, jobs=160, **_PREFORK),
+    "celery-delay": _repeat(CELERY, "repeat_enqueue"),
+}
