@@ -16,6 +16,9 @@ from django_belay import _rate_options
 from django_belay._compat import django_values
 from django_belay._options import check_errors, merge_options
 from django_belay.contract.money import Cost
+from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
+from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
+from django_belay.engine.durable.arguments.streams import file_types
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
 from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
@@ -24,10 +27,7 @@ from django_belay.engine.durable.cleanup.undo import check_options as check_undo
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
 from django_belay.engine.durable.context.sync_context import JobContext, get_context
-from django_belay.engine.durable.history.arguments import SCALARS, Argument
-from django_belay.engine.durable.history.fingerprints import fingerprint_argument
 from django_belay.engine.durable.history.steps import CostOption, check_step_name
-from django_belay.engine.durable.history.streams import file_types
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import current_run
 from django_belay.engine.telemetry import worker_log

@@ -20,7 +20,8 @@ from django_belay.db import storage_for_client
 from django_belay.db.instances import describe_instance, load_instance
 from django_belay.db.step_callbacks import watch_callbacks
 from django_belay.db.step_transactions import connections_need_reset, watch_block, watch_transactions
-from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
+from django_belay.engine.hooks import Hooks, StoredOutcome, call_hook
+from django_belay.engine.telemetry import outcome_name
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter, Storage
 

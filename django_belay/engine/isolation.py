@@ -1,4 +1,7 @@
-"""The worker process's view of a job that runs in a separate process."""
+"""The worker process's view of a job that runs in a separate process.
+
+The rest is in ``engine/isolated/``. This module keeps its name because stored errors contain the path of ``ProcessDied``.
+"""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.engine.telemetry import call_hook
+from django_belay.engine.hooks import call_hook
 from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
 from django_belay.records.job_log import Message

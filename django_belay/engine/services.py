@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from django_belay.engine.clock import Clock
 from django_belay.engine.held_slots import HeldSlots
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Run
-from django_belay.engine.telemetry import Hooks
 from django_belay.exceptions import Shutdown
 from django_belay.registry import Registry
 from django_belay.storage.base import Storage
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.history.arguments import Argument
+    from django_belay.engine.durable.arguments.argument_changes import Argument
     from django_belay.engine.worker.in_place_waits import InPlaceWaits
 
 

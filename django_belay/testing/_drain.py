@@ -22,11 +22,12 @@ from django_belay.db import after_insert_hooks, storage_for_drain
 from django_belay.engine.clock import Clock
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
+from django_belay.engine.hooks import StoredOutcome
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor import waker
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.engine.telemetry import StoredOutcome, outcome_name
+from django_belay.engine.telemetry import outcome_name
 from django_belay.engine.worker.process import new_incarnation
 from django_belay.exceptions import (
     ConfigurationError,

@@ -10,8 +10,8 @@ from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from django_belay.engine.durable.history.arguments import list_parts, read_attributes
-from django_belay.engine.durable.history.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.arguments.argument_changes import list_parts, read_attributes
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
 
 _LENGTH = "__len__"
 _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")

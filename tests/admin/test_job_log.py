@@ -17,7 +17,7 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_belay import client, conf, job, step
 from django_belay.contract.job import Lease
-from django_belay.engine.durable.calls.failed_arguments import describe_arguments
+from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.records.job_log import Line, Message, Tail
 from django_belay.registry import registry

@@ -11,10 +11,10 @@ from typing import Any
 
 from django_belay.contract.job import Job, NewJob
 from django_belay.engine.execution.runner import Runner
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Hooks
 from django_belay.jobs import _inspect_inputs
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage

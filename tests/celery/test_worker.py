@@ -116,9 +116,9 @@ def test_replacement_process_does_not_exceed_the_concurrency(project):
 
 def test_idle_processes_exit_except_one(project):
     tasks = """
-        from django_belay.engine.worker import isolated_executor
+        from django_belay.engine.isolated import executor
 
-        isolated_executor.MAX_IDLE_S = 0.1
+        executor.MAX_IDLE_S = 0.1
         signals.worker_process_shutdown.connect(lambda **_: note("exit"), weak=False)
 
         @app.task
@@ -284,9 +284,9 @@ def test_unsupported_command_raises_only_if_it_needs_a_reply(project):
 def test_slow_fork_costs_no_attempt(project):
     tasks = """
         from django_belay import job
-        from django_belay.engine.worker import isolated_executor
+        from django_belay.engine.isolated import executor
 
-        isolated_executor.START_S = 2
+        executor.START_S = 2
         signals.celeryd_after_setup.connect(lambda **_: os.register_at_fork(after_in_child=hold), weak=False)
 
         def hold():
@@ -308,9 +308,9 @@ def test_slow_fork_costs_no_attempt(project):
 def test_process_that_never_finishes_starting_is_replaced(project):
     tasks = """
         from celery import signals
-        from django_belay.engine.worker import isolated_executor
+        from django_belay.engine.isolated import executor
 
-        isolated_executor.START_S, isolated_executor.MAX_START_S = 0.25, 4
+        executor.START_S, executor.MAX_START_S = 0.25, 4
 
         @signals.worker_process_init.connect
         def hang_once(**_):

@@ -27,9 +27,9 @@ UNSAFE_MODULES = {
 #: Modules that import one of those, mostly multiprocessing, whose connections pickle their messages.
 PICKLED = {
     "_compat/cpython.py:<module>": "only wraps the start of a process",
-    "_compat/forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
+    "_compat/process_forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
-    "engine/worker/pipe.py:<module>": "isolated jobs have the same privileges as their worker",
+    "engine/isolated/pipe.py:<module>": "isolated jobs have the same privileges as their worker",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
     "management/startup.py:<module>": "runpy runs the program that started the parent process",
 }

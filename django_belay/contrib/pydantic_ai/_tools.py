@@ -35,8 +35,8 @@ from pydantic_ai.toolsets import (
 from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
+from django_belay.engine.durable.arguments.fingerprints import context_types
 from django_belay.engine.durable.calls.step_retries import expected_errors
-from django_belay.engine.durable.history.fingerprints import context_types
 from django_belay.exceptions import Interrupt
 from django_belay.parsing.durations import Duration
 from django_belay.steps import require_attempt, require_step, step

@@ -15,8 +15,8 @@ from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job
 from django_belay.engine.debits import Debits
+from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.blocks import block
-from django_belay.engine.durable.calls.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects

@@ -12,6 +12,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.engine.durable.arguments import argument_changes
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import enqueues, path_checks
 from django_belay.engine.durable.calls.sequences import current_sequence
@@ -19,8 +21,6 @@ from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_sequence
-from django_belay.engine.durable.history import arguments
-from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.storage.base import Inserted
 
@@ -197,7 +197,7 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
     if attempt is None or sequence is None:
         return
     if sequence.parents:
-        arguments.note_save(instance, update_fields)
+        argument_changes.note_save(instance, update_fields)
         if instance._state in attempt.calls.followed:
             attempt.calls.followed[instance._state].note_save(instance, update_fields)
     elif created and not attempt.run.is_first:

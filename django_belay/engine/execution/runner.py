@@ -21,7 +21,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.debits import confirm_start, is_late
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.cleanup import compensating, originals
+from django_belay.engine.durable.cleanup import compensation_job, waiting_forks
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.concurrency.pools import track_pools
 from django_belay.engine.durable.context import log_capture
@@ -31,13 +31,14 @@ from django_belay.engine.durable.context.sync_context import JobContext, get_att
 from django_belay.engine.durable.waits.child_waits import park_again
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
+from django_belay.engine.hooks import call_hook
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.log_writer import LogWriter, may_keep_log
 from django_belay.engine.outcomes import build_error_entry
 from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.shared_keys import warn_about_shared_partition
-from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
 from django_belay.records.batch import decode_arguments
@@ -339,14 +340,14 @@ def build_release(run: Run) -> Ack:
 
 def get_definition(registered: JobDefinition, job: Job) -> JobDefinition:
     """Return what to run for a job whose kind has this definition."""
-    return compensating.get_definition(registered) if is_compensating(job) else registered
+    return compensation_job.get_definition(registered) if is_compensating(job) else registered
 
 
 def _load(attempt: Attempt) -> Awaiting | None:
     """Load a resumed job's history, and return a fork's wait. Any error is raised in place of the job's function."""
     try:
         attempt.calls.cleanup.load()
-        return originals.find_wait(attempt)
+        return waiting_forks.find_wait(attempt)
     except (BelayError, Interrupt) as error:
         attempt.calls.replace_stop(error)
         raise

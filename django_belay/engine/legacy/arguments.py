@@ -12,10 +12,10 @@ from datetime import date, time
 from typing import Any
 
 from django_belay.contract.job import Job
-from django_belay.engine.durable.history.arguments import SCALARS, Argument, read_items
-from django_belay.engine.durable.history.fingerprints import NOT_DATA, context_types, fingerprint
+from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument, read_items
+from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint
+from django_belay.engine.durable.arguments.object_hashes import DjangoValues
 from django_belay.engine.durable.history.index import History
-from django_belay.engine.durable.history.object_hashes import DjangoValues
 from django_belay.records.fork import failed_steps
 
 UNVERSIONED = "unversioned"

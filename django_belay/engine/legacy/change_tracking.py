@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from django_belay.engine.durable.history import change_tracking, model_fields
-from django_belay.engine.durable.history.fingerprints import describe
-from django_belay.engine.durable.history.object_hashes import DjangoValues
+from django_belay.engine.durable.arguments import change_tracking, model_fields
+from django_belay.engine.durable.arguments.fingerprints import describe
+from django_belay.engine.durable.arguments.object_hashes import DjangoValues
 
 
 def list_reset(instance: Any, former: Mapping[str, Any], django: DjangoValues) -> list[str]:

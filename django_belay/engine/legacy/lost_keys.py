@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from django_belay.engine.durable.history.arguments import Argument
+from django_belay.engine.durable.arguments.argument_changes import Argument
 
 CURE = "Return the primary key from the step, and load the instance with it."
 # The description of each lost key, by the ``_state`` of its instance.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from django_belay.contract.job import JSON, Job, NewJob
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.options import MetaSource
 from django_belay.records.reserved import LOCALE_KEY
 

@@ -7,7 +7,7 @@ from itertools import islice
 
 from django_belay._compat.call_sites import FrameSnapshot, Origin
 from django_belay.contract.job import JSON
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 
 #: The fields without which a worker that only knows version 1 cannot read a record. It matches these in order.
 REQUIRED_FIELDS: dict[str, JSON] = {"location": []}

@@ -15,11 +15,12 @@ from typing import cast
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
 from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure, enqueue_deferred
+from django_belay.engine.hooks import StoredOutcome, call_hook
 from django_belay.engine.outcomes import default_delay
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.supervisor.pruner import Pruner
-from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
+from django_belay.engine.telemetry import job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed, SharedSweeps, Storage
 

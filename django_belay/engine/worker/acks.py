@@ -19,7 +19,8 @@ from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Awaiting, Outcome, Retried, Snoozed
 from django_belay.engine.clock import Clock
 from django_belay.engine.disk_space import is_disk_full
-from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
+from django_belay.engine.hooks import StoredOutcome
+from django_belay.engine.telemetry import format_count, worker_log
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
 from django_belay.utils import cores

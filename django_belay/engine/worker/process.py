@@ -19,6 +19,7 @@ from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import UNKNOWN_QUEUE, Channel, ChannelClosed, Message
+from django_belay.engine.isolated.executor import IsolatedExecutor, Spawn
 from django_belay.engine.liveness import hash_kind, list_running_steps
 from django_belay.engine.log_writer import LogWriter
 from django_belay.engine.loop import Loop
@@ -30,7 +31,6 @@ from django_belay.engine.worker import interruptions
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.in_place_waits import InPlaceWaits
-from django_belay.engine.worker.isolated_executor import IsolatedExecutor, Spawn
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots
@@ -121,7 +121,7 @@ class WorkerProcess:
         )
         services.held_slots.on_held = self.producer.check_held_slots
         self.producer.report_alive = self._send_status
-        self.in_place_waits.has_room = self.producer.has_room
+        self.in_place_waits.has_room = self.producer.planner.has_room
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
         self._claim_loops = [self._claim_loop] + [
             Loop("refill", self.producer.refill_once, wake=self.producer.refills.close)

@@ -128,7 +128,7 @@ class Slots:
 
 
 class AdaptiveLimits:
-    """The current concurrency of each queue in this process. Only the producer may use it.
+    """The current concurrency of each queue in this process. Only the planner may use it.
 
     A queue whose limit has a minimum and a maximum starts at the minimum (§3). Its concurrency doubles when a
     claim fills all of its free slots, and halves when a claim finds it empty.

@@ -19,10 +19,11 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.durable.concurrency.blocking import call_for_future
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.rollups import StoringRecorder
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Hooks, worker_log
+from django_belay.engine.telemetry import worker_log
 from django_belay.registry import registry
 from django_belay.storage.base import Storage
 

@@ -12,9 +12,9 @@ import sys
 from functools import partial
 
 from django_belay.contrib._prometheus_files import reuse_metric_files
+from django_belay.engine import process_forks
+from django_belay.engine.isolated.forkserver import serve
 from django_belay.engine.launcher import ignore_signal
-from django_belay.engine.worker import forks
-from django_belay.engine.worker.forkserver import serve
 from django_belay.management import startup
 from django_belay.management.processes.worker import (
     Overrides,
@@ -43,8 +43,8 @@ def run(control: socket.socket, overrides: Overrides) -> int:
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
     from django_belay.db.job_connections.reports import Reporter
+    from django_belay.engine.isolated.job_process import run_jobs
     from django_belay.engine.services import Services
-    from django_belay.engine.worker.job_process import run_jobs
     from django_belay.management.processes.hooks import worker_hooks
     from django_belay.registry import registry
 
@@ -67,7 +67,7 @@ def run(control: socket.socket, overrides: Overrides) -> int:
         return run_jobs(job_socket, services, open_storage)
 
     if (job_socket := serve(control)) is not None:
-        forks.run_and_exit(partial(run_fork, job_socket))
+        process_forks.run_and_exit(partial(run_fork, job_socket))
     return 0
 
 

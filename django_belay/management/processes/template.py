@@ -23,7 +23,10 @@ import psutil
 from django_belay import db
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.db.job_connections import close_before_fork
+from django_belay.engine import process_forks
 from django_belay.engine.ipc import Channel
+from django_belay.engine.isolated import forkserver
+from django_belay.engine.isolated.forkserver_client import ForkServerClient
 from django_belay.engine.launcher import (
     EXIT_UNKNOWN,
     Process,
@@ -34,8 +37,6 @@ from django_belay.engine.launcher import (
 from django_belay.engine.programs import adopt_marker, is_running, new_marker
 from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker import forks, forkserver
-from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.management.processes import isolated, worker
 from django_belay.management.processes.worker import Overrides
 
@@ -64,11 +65,11 @@ class Template:
         close_before_fork()
         self._control, theirs = socket.socketpair()
         with theirs:
-            with forks.forking():
+            with process_forks.forking():
                 self._pid = os.fork()
             if not self._pid:
                 self._control.close()
-                forks.run_and_exit(lambda: _run_template(theirs, self._overrides))
+                process_forks.run_and_exit(lambda: _run_template(theirs, self._overrides))
         self._control.setblocking(True)
         self._client = ForkServerClient(self._control, on_exit=self._on_exit)
 
@@ -158,7 +159,7 @@ def _run_template(control: socket.socket, overrides: Overrides) -> int:
     sys.modules["__main__"].__spec__ = find_spec(worker.__name__)
     control.setblocking(True)
     if (sock := forkserver.serve(control, runs_jobs=False)) is None:
-        forks.exit_unused()
+        process_forks.exit_unused()
     return _run_fork(sock, overrides)
 
 
@@ -175,7 +176,7 @@ def _run_fork(sock: socket.socket, overrides: Overrides) -> int:
     except OSError:  # The supervisor has stopped waiting.
         os._exit(1)
     if role == "fork server" and not _await_request(sock):
-        forks.exit_unused()
+        process_forks.exit_unused()
     reuse_metric_files()
     if role == "fork server":
         return isolated.run(sock, overrides)

@@ -25,6 +25,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_belay._platform import channels, processes
 from django_belay.contrib._prometheus_files import reuse_metric_files
+from django_belay.engine import process_forks
 from django_belay.engine.ipc import Channel
 from django_belay.engine.launcher import (
     Process,
@@ -37,7 +38,7 @@ from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.socket_passing import receive_socket
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
-from django_belay.engine.worker import core_choice, forks
+from django_belay.engine.worker import core_choice
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import startup
 from django_belay.management.worker_logging import configure_logging, logs_every_job
@@ -107,8 +108,8 @@ def run(sock: socket.socket, overrides: Overrides) -> int:
     """Run the worker process until it stops, and return the exit code."""
     with exit_if_misconfigured():
         prepare_for_jobs(overrides)
-        forks.keep_inherited_handlers()
-        forks.resume_logging()
+        process_forks.keep_inherited_handlers()
+        process_forks.resume_logging()
         return _run(Channel(sock), overrides)
 
 
@@ -187,7 +188,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     if not stopped_cleanly:
         # A thread is still running a job. A normal exit would wait for that thread or crash it.
         kill_programs(os.environ[MARKER_VARIABLE])
-        forks.clean_up(then=partial(startup.exit_now, code))
+        process_forks.clean_up(then=partial(startup.exit_now, code))
     services.storage.close()
     return code
 

@@ -12,7 +12,7 @@ import pytest
 
 from django_belay.contract.job import Lease
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker import producer
+from django_belay.engine.worker import planner, producer
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import ClaimRound, Demand
 from tests.behaviour.operations import claim_unlimited
@@ -103,7 +103,9 @@ def test_adaptive_concurrency_follows_load(make_child: MakeChild) -> None:
     counter.go.set()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
     producer = worker.process.producer
-    eventually(lambda: producer._adaptive.get_limits(worker.bench.services.queues.served) == {"default": 1})
+    eventually(
+        lambda: producer.planner._adaptive.get_limits(worker.bench.services.queues.served) == {"default": 1}
+    )
 
 
 def test_paused_process_claims_nothing(make_child: MakeChild) -> None:
@@ -168,7 +170,7 @@ def test_limited_queue_is_not_throttled_while_acks_are_pending(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, a global concurrency of 4 would allow only 16 short jobs per second."""
-    monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
+    monkeypatch.setattr(planner, "THROTTLE_PAUSE_S", 600.0)
     worker = make_child(lambda: None, concurrency=4)
     worker.bench.storage.put_queue("default", {"global_limit": 4}, now=worker.bench.clock.now())
     ids = [worker.add() for _ in range(100)]
@@ -179,7 +181,7 @@ def test_limited_queue_is_not_throttled_while_acks_are_pending(
 def test_throttled_queue_resumes_when_a_job_finishes(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
+    monkeypatch.setattr(planner, "THROTTLE_PAUSE_S", 600.0)
     worker = make_child(lambda: time.sleep(0.05), idle_poll_s=600.0)
     worker.bench.storage.put_queue("default", {"global_limit": 1}, now=worker.bench.clock.now())
     ids = [worker.add() for _ in range(5)]
@@ -210,7 +212,7 @@ def test_process_reports_status_during_long_poll_interval(
     worker = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
     worker.start()
     eventually(lambda: sum(message["t"] == "status" for message in worker.messages) > 3)
-    assert worker.process.producer._rounds <= 2
+    assert worker.process.producer.planner.rounds <= 2
 
 
 @pytest.mark.slow
@@ -219,7 +221,8 @@ def test_global_concurrency_holds_after_outage_longer_than_lease(
 ) -> None:
     """A job with an expired lease does not count toward the limit, so its worker gets time to renew it."""
     now_s, is_down, claimable = 1000.0, True, []
-    monkeypatch.setattr(producer, "time", SimpleNamespace(monotonic=lambda: now_s))
+    for module in (planner, producer):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_s))
     worker = make_child(lambda: None, busy_poll_s=0.005, idle_poll_s=0.01)
     storage, clock, options = worker.bench.storage, worker.bench.clock, worker.bench.services.options
     storage.put_queue("default", {"global_limit": 1}, now=clock.now())
@@ -264,9 +267,9 @@ def test_full_queue_resumes_when_a_job_finishes(make_child: MakeChild) -> None:
     ids = [worker.add() for _ in range(2)]
     worker.start()
     eventually(lambda: counter.running == 1)
-    rounds = worker.process.producer._rounds
+    rounds = worker.process.producer.planner.rounds
     worker.channel.send({"t": "poke"})  # Trigger a claim round while the queue is full.
-    eventually(lambda: worker.process.producer._rounds > rounds)
+    eventually(lambda: worker.process.producer.planner.rounds > rounds)
     counter.go.set()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 

@@ -21,7 +21,7 @@ from django_belay.contract.job import NewJob
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.ipc import Channel
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker import producer
+from django_belay.engine.worker import planner, producer
 from django_belay.engine.worker.process import WorkerProcess
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.records import slices
@@ -98,7 +98,8 @@ def claim_loop(worker, monkeypatch):
         return False
 
     monkeypatch.setattr(process.slots, "wait", wait)
-    monkeypatch.setattr(producer, "time", SimpleNamespace(monotonic=lambda: worker.clock.now().timestamp()))
+    for module in (planner, producer):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: worker.clock.now().timestamp()))
     with ours, supervisors:
         try:
             yield process.producer

@@ -12,7 +12,7 @@ from django_belay import Workflow, bulk, client
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
-from django_belay.engine.telemetry import StoredOutcome
+from django_belay.engine.hooks import StoredOutcome
 from django_belay.signals import job_finished
 from django_belay.storage.base import Ack
 from django_belay.testing import drain

@@ -17,7 +17,7 @@ from djmoney.money import Money
 from model_utils import FieldTracker
 
 from django_belay import step
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.records.instance_fields import InstanceFields
 from django_belay.testing import override_belay
 from tests.integration.api import programs

@@ -18,7 +18,7 @@ from django_belay.db import job_connections, postgres
 from django_belay.db.job_connections import JobConnections, headroom
 from django_belay.db.job_connections.headroom import COUNT_WAIT_S
 from django_belay.db.job_connections.reports import Reporter
-from django_belay.engine.worker.isolated_executor import ROOM_S
+from django_belay.engine.isolated.executor import ROOM_S
 from django_belay.exceptions import Shutdown
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from tests.integration.workers import eventually

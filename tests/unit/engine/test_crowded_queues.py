@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from django_belay.engine.telemetry import Hooks
-from django_belay.engine.worker import crowded_queues
+from django_belay.engine.hooks import Hooks
+from django_belay.engine.isolated import crowded_queues
 from tests.unit.engine.factories import make_definition, make_run
 
 CELERY = Mock()

@@ -15,7 +15,7 @@ import pytest
 from django.contrib.auth.models import Group, User
 from django.utils.functional import SimpleLazyObject
 
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 
 Order = make_dataclass("Order", ["id"])
 

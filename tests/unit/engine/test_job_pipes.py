@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from django_belay.engine.isolated.forwarded_calls import Response, WorkerLink
+from django_belay.engine.isolated.job_control import JobControl
+from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.isolation import RevocationNotice
 from django_belay.engine.run import Run
-from django_belay.engine.worker.forwarded_calls import Response, WorkerLink
-from django_belay.engine.worker.job_control import JobControl
-from django_belay.engine.worker.pipe import Pipe
 from django_belay.exceptions import JobNotFound
 from tests.unit.engine.test_run import NOW, make_definition, make_job
 

@@ -13,15 +13,16 @@ from typing import Any, NoReturn
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import NewJob, Step
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.cleanup import handlers
-from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
+from django_belay.engine.hooks import call_hook
 from django_belay.engine.keys import keep_former_keys
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
-from django_belay.engine.telemetry import call_hook, format_count
+from django_belay.engine.telemetry import format_count
 from django_belay.exceptions import (
     ChildrenGone,
     Conflict,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django_belay.contract.job import JSON
 from django_belay.contract.validation import check_payload
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.exceptions import JobNotFound, LeaseLost
 
 

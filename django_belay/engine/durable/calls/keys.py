@@ -18,10 +18,10 @@ from itertools import chain, count
 from weakref import ref
 
 from django_belay.contract.job import Job
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls.sequences import CallSequence
-from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import Steps
-from django_belay.engine.telemetry import Hooks, call_hook
+from django_belay.engine.hooks import Hooks, call_hook
 from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records
 from django_belay.records.compensations import Unfinished, find_undone_step
 from django_belay.records.reserved import CALL_KEY, FAILED

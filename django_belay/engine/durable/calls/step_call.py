@@ -30,16 +30,14 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.debits import charge_retry
+from django_belay.engine.durable.arguments import argument_checks
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.failed_arguments import Invocation
+from django_belay.engine.durable.arguments.fingerprints import fingerprint, fingerprint_argument
+from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
+from django_belay.engine.durable.arguments.new_instances import LOST, find_new_instances, select_instances
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import (
-    argument_checks,
-    forced,
-    keys,
-    path_checks,
-    step_retries,
-)
-from django_belay.engine.durable.calls.failed_arguments import Invocation
-from django_belay.engine.durable.calls.new_instances import LOST, find_new_instances, select_instances
+from django_belay.engine.durable.calls import forced, keys, path_checks, step_retries
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -52,9 +50,6 @@ from django_belay.engine.durable.cleanup import handlers, undo
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
-from django_belay.engine.durable.history.arguments import Argument
-from django_belay.engine.durable.history.fingerprints import fingerprint, fingerprint_argument
-from django_belay.engine.durable.history.hidden_state import has_hidden_state
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch

@@ -10,8 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
+from django_belay.engine.durable.arguments import ctx_step_instances
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import named_instances, recorded_time
+from django_belay.engine.durable.calls import recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.cleanup import undo
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
@@ -108,10 +109,10 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         async def body() -> Any:
             look_up = partial(calls.look_up, sequence)
             recorded = look_up() if steps.is_read_only else await coordinator.call(look_up)
-            instances = named_instances.find(attempt, spec.name, function, args, kwargs)
+            instances = ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
             if recorded:
                 if instances:
-                    named_instances.restore(attempt, spec.name, instances)
+                    ctx_step_instances.restore(attempt, spec.name, instances)
                     await instances.finish_restoring()
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
@@ -119,7 +120,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
             with attempt.in_step(sequence, (function, args, kwargs, ())):
                 await attempt.admit_async(function)
                 if instances:
-                    named_instances.watch(attempt, spec, instances)
+                    ctx_step_instances.watch(attempt, spec, instances)
                 if atomic:
                     return await call_sync(lambda: sequence.call(steps.perform, spec, call))
                 return await attempt.perform_async(spec, await_function)

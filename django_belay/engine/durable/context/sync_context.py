@@ -12,14 +12,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
 from django_belay.engine.debits import Debits
+from django_belay.engine.durable.arguments import ctx_step_instances
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import (
-    continuation,
-    events,
-    named_instances,
-    path_checks,
-    recorded_time,
-)
+from django_belay.engine.durable.calls import continuation, events, path_checks, recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.cleanup import undo
@@ -118,16 +113,16 @@ class JobContext(DeprecatedMethods):
         def body() -> Any:
             spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
             recorded = attempt.calls.look_up(sequence)
-            instances = named_instances.find(attempt, spec.name, function, args, kwargs)
+            instances = ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
             if recorded:
                 if instances:
-                    named_instances.restore(attempt, spec.name, instances)
+                    ctx_step_instances.restore(attempt, spec.name, instances)
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
             with attempt.in_step(sequence, (function, args, kwargs, ())):
                 attempt.admit(function)
                 if instances:
-                    named_instances.watch(attempt, spec, instances)
+                    ctx_step_instances.watch(attempt, spec, instances)
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 
         return attempt.run_step(sequence.path, body)  # type: ignore[no-any-return]

@@ -22,11 +22,11 @@ from asgiref.sync import sync_to_async
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.encryption import decrypt, encrypt, is_encrypted
-from django_belay.engine.durable.calls.restoration import Followed, Restoration, hash_column
-from django_belay.engine.durable.history import change_tracking, model_fields
-from django_belay.engine.durable.history.arguments import Argument
-from django_belay.engine.durable.history.fingerprints import describe, fingerprint, is_model
-from django_belay.engine.durable.history.model_fields import ADDING, DATABASE, get_names
+from django_belay.engine.durable.arguments import change_tracking, model_fields
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.arguments.model_fields import ADDING, DATABASE, get_names
+from django_belay.engine.durable.arguments.restoration import Followed, Restoration, hash_column
 from django_belay.exceptions import InvalidInput
 from django_belay.records.instance_fields import (
     OMITTED,

@@ -7,10 +7,10 @@ import os
 import signal
 import threading
 
+from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.isolation import ParkRequest, RevocationNotice
 from django_belay.engine.run import Interrupted, Interruption, Run
 from django_belay.engine.services import Services
-from django_belay.engine.worker.pipe import Pipe
 from django_belay.exceptions import Shutdown, Timeout
 
 INTERRUPTIONS: dict[str, Interruption] = {one.__name__: one for one in (Timeout, Shutdown, Interrupted)}

@@ -8,8 +8,8 @@ import socket
 import threading
 from collections.abc import Callable
 
+from django_belay.engine.isolated.forkserver import KILL, PING, REQUEST, RESPONSE, RUN
 from django_belay.engine.socket_passing import send_socket
-from django_belay.engine.worker.forkserver import KILL, PING, REQUEST, RESPONSE, RUN
 
 _PING_TOKEN = 0
 

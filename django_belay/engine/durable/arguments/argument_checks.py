@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django_belay.engine.durable.history.arguments import Argument
-from django_belay.engine.durable.history.fingerprints import is_model
-from django_belay.engine.durable.history.object_hashes import DETAILS, RECIPIENTS
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.fingerprints import is_model
+from django_belay.engine.durable.arguments.object_hashes import DETAILS, RECIPIENTS
 from django_belay.engine.legacy import arguments as legacy
 from django_belay.engine.legacy import lost_keys
 from django_belay.exceptions import StepMismatch

@@ -15,8 +15,8 @@ from decimal import Decimal
 from typing import Any, Protocol
 from uuid import UUID
 
-from django_belay.engine.durable.history.fingerprints import describe, fingerprint
-from django_belay.engine.durable.history.streams import describe_file, is_file
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint
+from django_belay.engine.durable.arguments.streams import describe_file, is_file
 
 #: The name of the hash of all emails' recipients.
 RECIPIENTS = "recipients-1"

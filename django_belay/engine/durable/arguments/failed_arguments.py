@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from django_belay.engine.durable.history.fingerprints import is_model
+from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
 from django_belay.records.job_log import Message

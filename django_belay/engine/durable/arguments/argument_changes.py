@@ -12,7 +12,7 @@ An ``Argument`` is created before the step's function runs, and serves two purpo
 
 For example, ``add_item(cart)`` appends to ``cart["items"]``. The argument's ``containers`` are the dictionary and the
 list, so the stored effects are ``{"container": 1}``. In a replay, ``find_lost_change()`` returns that list, and
-``calls/argument_checks.py`` reports it if a later step is about to run with it.
+``argument_checks.py`` reports it if a later step is about to run with it.
 
 An argument has no ``hashes`` if an earlier step may have changed one of the objects that they describe. A run that
 replays that step has the unchanged object, so comparing them would report a correct job. ``_changed_by_steps`` and
@@ -35,9 +35,9 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from django_belay.engine.durable.history.fingerprints import NOT_DATA, context_types, fingerprint, is_model
-from django_belay.engine.durable.history.object_hashes import DjangoValues, hash_objects, is_hashed
-from django_belay.engine.durable.history.streams import Stream, find_streams
+from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
+from django_belay.engine.durable.arguments.object_hashes import DjangoValues, hash_objects, is_hashed
+from django_belay.engine.durable.arguments.streams import Stream, find_streams
 
 #: The common types that a fingerprint describes fully and that a step cannot change.
 SCALARS = frozenset(
@@ -70,7 +70,7 @@ class Argument:
         watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
         instances: The model instances in the argument, including those of watched objects and of model forms.
-        restored_fields: The fields that a replay restores, by the ID of their instance. See ``calls/new_instances.py``.
+        restored_fields: The fields that a replay restores, by the ID of their instance. See ``new_instances.py``.
         keyless: The model instances that have no primary key, although they are not new.
         hashes: The hashes to store with the call, by name.
         streams: The files and iterators that the step can use through the argument.

@@ -9,21 +9,21 @@ import socket
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
+from django_belay.engine import process_forks
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
 from django_belay.engine.held_slots import HeldSlots, Hold
+from django_belay.engine.hooks import StoredOutcome
+from django_belay.engine.isolated.executor import Assignment, Counted, Expecting, Held, Paused
+from django_belay.engine.isolated.forwarded_calls import WorkerLink
+from django_belay.engine.isolated.job_control import JobControl
+from django_belay.engine.isolated.memory_limit import limit_memory
+from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.socket_passing import receive_socket
-from django_belay.engine.telemetry import StoredOutcome
-from django_belay.engine.worker import forks
-from django_belay.engine.worker.forwarded_calls import WorkerLink
-from django_belay.engine.worker.isolated_executor import Assignment, Counted, Expecting, Held, Paused
-from django_belay.engine.worker.job_control import JobControl
-from django_belay.engine.worker.memory_limit import limit_memory
-from django_belay.engine.worker.pipe import Pipe
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack, Storage
 
@@ -90,8 +90,8 @@ def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callab
         if extension := services.registry.get(link.receive()).extension:
             extension.start_process()
         else:
-            forks.keep_inherited_handlers()
-        forks.resume_logging()
+            process_forks.keep_inherited_handlers()
+        process_forks.resume_logging()
         control = JobControl(control_pipe, services)
         link.report(True)
         assignment = link.receive()

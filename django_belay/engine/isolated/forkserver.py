@@ -18,8 +18,8 @@ import socket
 import struct
 from typing import Final
 
+from django_belay.engine import process_forks
 from django_belay.engine.socket_passing import receive_socket
-from django_belay.engine.worker import forks
 
 REQUEST: Final = struct.Struct("!cQ")
 RESPONSE: Final = struct.Struct("!Qi")
@@ -34,10 +34,10 @@ def serve(control: socket.socket, *, runs_jobs: bool = True) -> socket.socket | 
     If the forks run jobs, each gets a process group, and those that remain at the end are killed.
 
     Returns:
-        In each forked process, the socket of its job. The process must exit through ``forks``.
+        In each forked process, the socket of its job. The process must exit through ``process_forks``.
         In the server, ``None``.
     """
-    with forks.forking():
+    with process_forks.forking():
         return ForkServer(control, runs_jobs=runs_jobs).serve()
 
 

@@ -30,7 +30,7 @@ from logging import Logger
 from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
-from django_belay.engine.durable.history.arguments import (
+from django_belay.engine.durable.arguments.argument_changes import (
     Argument,
     holds_only_data,
     is_array,
@@ -38,8 +38,8 @@ from django_belay.engine.durable.history.arguments import (
     read_attributes,
     read_items,
 )
-from django_belay.engine.durable.history.fingerprints import is_model
-from django_belay.engine.durable.history.streams import find_streams
+from django_belay.engine.durable.arguments.fingerprints import is_model
+from django_belay.engine.durable.arguments.streams import find_streams
 
 #: How many objects deep to search. The connection pool of an HTTP client, which has streams of its own, is deeper.
 _DEPTH = 2

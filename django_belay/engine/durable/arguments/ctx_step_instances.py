@@ -7,8 +7,12 @@ from functools import partial
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
-from django_belay.engine.durable.calls.new_instances import NewInstances, find_new_instances, select_instances
-from django_belay.engine.durable.history.hidden_state import list_bound
+from django_belay.engine.durable.arguments.hidden_state import list_bound
+from django_belay.engine.durable.arguments.new_instances import (
+    NewInstances,
+    find_new_instances,
+    select_instances,
+)
 from django_belay.records.reserved import SAVED
 from django_belay.records.step_history import Header, read_value
 

@@ -17,7 +17,7 @@ from queue import Full, Queue, SimpleQueue
 from typing import Any, Final
 
 from django_belay._compat.cpython import list_loggers
-from django_belay._compat.forks import find_objects, get_listener_thread, request_listener_stop
+from django_belay._compat.process_forks import find_objects, get_listener_thread, request_listener_stop
 
 LOG_QUEUE_CLASSES: Final = (QueueHandler, QueueListener)
 #: A slow or blocked log handler must leave time for the exit handlers.

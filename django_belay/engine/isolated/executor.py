@@ -20,12 +20,17 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.contract.job import Job, Step
 from django_belay.engine.execution.runner import DecidedRun, Runner, build_release
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
+from django_belay.engine.isolated.crowded_queues import CrowdedQueues
+from django_belay.engine.isolated.forkserver_client import ForkServerClient
+from django_belay.engine.isolated.forwarded_calls import Call
+from django_belay.engine.isolated.memory_limit import RefusedLimit
+from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
@@ -33,15 +38,12 @@ from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.crowded_queues import CrowdedQueues
-from django_belay.engine.worker.forkserver_client import ForkServerClient
-from django_belay.engine.worker.forwarded_calls import Call
-from django_belay.engine.worker.memory_limit import RefusedLimit
-from django_belay.engine.worker.pipe import Pipe
-from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ProcessDied, Snooze, StorageError, Timeout
 from django_belay.records.job_log import Message
 from django_belay.storage.base import Ack
+
+if TYPE_CHECKING:
+    from django_belay.engine.worker.timeouts import Watchdog
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 

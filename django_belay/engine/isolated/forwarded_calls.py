@@ -10,8 +10,8 @@ from functools import partial
 from operator import methodcaller
 from typing import Any, NamedTuple, cast
 
+from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.run import Run
-from django_belay.engine.worker.pipe import Pipe
 from django_belay.exceptions import BelayError, StorageError
 from django_belay.storage.base import Storage
 from django_belay.storage.base.job_transaction import find_job_transaction

@@ -1,0 +1,9 @@
+"""Compare the arguments of a step with its record, and repeat or report what the step did to them.
+
+A replay skips a finished step, and so also its changes to its arguments, such as the primary key that ``save()`` sets.
+
+- ``fingerprints`` and ``object_hashes`` identify the arguments, so that a call gets only its own record.
+- ``argument_changes``, ``streams`` and ``hidden_state`` find what a step changed.
+- ``new_instances`` and ``restoration`` repeat the changes to new model instances.
+- ``argument_checks`` reports the changes that a replay can't repeat.
+"""

@@ -1,0 +1,102 @@
+"""The callbacks between the engine and Django.
+
+The engine does not import Django, so that its tests need no project. Whatever starts it supplies connection cleanup,
+Django signals and the reading of model instances as ``Hooks``.
+"""
+
+from __future__ import annotations
+
+import math
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from django_belay.contract.job import Job, NewJob
+from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried
+from django_belay.engine.telemetry import worker_log
+from django_belay.storage.base import Ack, AckResult, Applied, Inserted
+from django_belay.storage.base.job_transaction import WatchBlock, WatchedCallbacks, WatchedTransaction
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.run import Run
+
+
+@dataclass(slots=True, frozen=True)
+class StoredOutcome:
+    """The outcome that an ack stored, and the storage backend's response."""
+
+    outcome: Outcome
+    result: Applied
+
+    @classmethod
+    def from_ack(cls, ack: Ack, result: AckResult | None) -> StoredOutcome | None:
+        """Return the stored outcome, or ``None`` if the ack was not applied."""
+        return cls(ack.outcome, result) if isinstance(result, Applied) else None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Hooks:
+    """Callbacks that connect the engine to Django and to integrations.
+
+    Attributes:
+        before_job: Called in a job's thread before the job starts.
+        after_job: Called in a thread after it has run job code or signal receivers.
+        thread_ended: Closes the calling thread's connections.
+        job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
+            duration. ``sys.exception()`` is the exception that ended the attempt.
+        wants_start: Whether ``job_started`` has any effect. If not, an async job starts without a thread.
+        wants_outcome: Whether to call ``job_finished`` for a kind. If so, the job's thread waits for the ack.
+        attempt_failed: Called with the outcome and the exception before a failed attempt is logged.
+        jobs_enqueued: Called with the child jobs of a spawn and their insert results.
+        around_attempt: Entered around an attempt, including its log records and signals.
+        around_async: Entered in the task of an async job, around its code.
+        around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
+        get_process_limit: Returns how many jobs like one that ``around_process`` refused may run in its queue.
+        set_position: Called with the index of a worker process in its supervisor's pool.
+        before_process: Called with the socket of a new job process, before anything else is sent on it.
+        watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
+        watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
+        is_sensitive: Whether the project has marked a function's parameter, given by name, as a secret.
+        django_values: The functions that read Django's objects in a step's arguments. See ``DjangoValues``.
+        watch_block: Follows the end of the calling thread's ``atomic()`` blocks. See ``WatchBlock``.
+        describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
+        connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
+    """
+
+    before_job: Callable[[], None] | None = None
+    after_job: Callable[[], None] | None = None
+    thread_ended: Callable[[], None] | None = None
+    job_started: Callable[[JobContext], None] | None = None
+    job_finished: Callable[[Job, StoredOutcome | None, float], None] | None = None
+    wants_start: Callable[[], bool] = lambda: True
+    wants_outcome: Callable[[str], bool] = lambda kind: False
+    attempt_failed: Callable[[Job, Retried | Failed | Frozen, BaseException], None] | None = None
+    around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext
+    lease_lost: Callable[[Job], None] | None = None
+    jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
+    around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
+    around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
+    get_process_limit: Callable[[Run], float] = lambda _: math.inf
+    set_position: Callable[[int], None] = lambda _: None
+    before_process: Callable[[socket.socket], None] = lambda _: None
+    connections_need_reset: Callable[[], bool] | None = None
+    watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
+    watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
+    is_sensitive: Callable[[Callable[..., Any], str], bool] = lambda *_: False
+    django_values: Any = None
+    watch_block: WatchBlock | None = None
+    describe_instance: Callable[[Any], Any] = lambda instance: instance
+    load_instance: Callable[[Any], Any] = lambda reference: reference
+
+
+def call_hook(hook: Callable[..., None] | None, *args: Any) -> None:
+    """Call a hook if it is set, logging and suppressing any exception."""
+    if hook is None:
+        return
+    try:
+        hook(*args)
+    except BaseException:  # Even SystemExit from a signal receiver must not change the job's outcome.
+        worker_log.exception("Ignoring an exception raised by hook %r.", hook)
