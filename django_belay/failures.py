@@ -18,10 +18,10 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.exceptions import JobNotFound
-from django_belay.inspection.last_error import ErrorSummary, FailureKey
-from django_belay.inspection.retrying import current_errors
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step, retrying_condition
+from django_belay.queries.last_error import ErrorSummary, FailureKey
+from django_belay.queries.retrying import current_errors
 from django_belay.records import resumption
 from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import find_handled_error

@@ -31,8 +31,8 @@ from django_belay.deferred import Deferred, EngineCallback
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
-from django_belay.inspection.last_error import IsUnresolved, LastErrorTime
-from django_belay.inspection.retrying import MayRetry, is_retrying_step
+from django_belay.queries.last_error import IsUnresolved, LastErrorTime
+from django_belay.queries.retrying import MayRetry, is_retrying_step
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
 

@@ -22,7 +22,7 @@ from django_belay import conf
 from django_belay._api.formatting import format_number, format_seconds
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.exceptions import SchemaError, StorageError
-from django_belay.inspection.history import Counts, add_up, read_series, read_slots
+from django_belay.queries.history import Counts, add_up, read_series, read_slots
 
 from .base import PageAdmin
 from .formatting import format_dollars

@@ -19,8 +19,8 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from django_belay._compat.django import CopyOnChainMixin
-from django_belay.inspection.retrying import MayRetry, MayRetryStep
 from django_belay.models import UNRESOLVED, Job, JobQuerySet, retrying_condition
+from django_belay.queries.retrying import MayRetry, MayRetryStep
 
 #: Maximum number of consecutive jobs examined by one scan.
 SCAN_LIMIT: Final = 100_000

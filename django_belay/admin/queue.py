@@ -22,9 +22,9 @@ from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.explanation.times import format_relative
-from django_belay.inspection.keys import COUNTS, find_busiest_keys
 from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
+from django_belay.queries.keys import COUNTS, find_busiest_keys
 from django_belay.queues import QueueInfo
 
 from .base import has_perm

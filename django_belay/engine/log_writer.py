@@ -19,7 +19,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.clock import Clock
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Line, Message, Tail, trim
+from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Line, LogMessage, Tail, trim
 from django_belay.storage.base import Storage
 
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
@@ -67,7 +67,7 @@ class BufferedLog:
     def is_empty(self) -> bool:
         return not self._lines
 
-    def add(self, message: Message) -> None:
+    def add(self, message: LogMessage) -> None:
         # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
         if self.closed is None:
             self._lines.append(Line(self._writer.clock.now(), 0, message))

@@ -26,7 +26,7 @@ from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.hooks import call_hook
 from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
-from django_belay.records.job_log import Message
+from django_belay.records.job_log import LogMessage
 from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Storage
@@ -89,7 +89,7 @@ class RunLog(Protocol):
     def is_empty(self) -> bool:
         """Whether ``close()`` has nothing to wait for."""
 
-    def add(self, message: Message) -> None:
+    def add(self, message: LogMessage) -> None:
         """Keep a message without calling the storage. Any thread may call this."""
 
     def close(self) -> None:

@@ -25,9 +25,9 @@ from django_belay.db import storage_for_client
 from django_belay.engine.liveness import find_running_step, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
-from django_belay.inspection.retrying import step_errors
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
+from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.debounce import is_debounced

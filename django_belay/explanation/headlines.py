@@ -22,8 +22,8 @@ from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import BelayError
-from django_belay.inspection.retrying import step_errors
 from django_belay.models import Job, Signal, Step
+from django_belay.queries.retrying import step_errors
 from django_belay.records.reserved import REQUEST, RETRY, SLEEP, THROTTLED, WAIT_LIST
 
 from .facts import MAX_LISTED, MAX_NAME_LOOKUPS, Dependencies, JobFacts

@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from django_belay.contract.outcome import DIFFERENCE
-from django_belay.inspection.mismatches import HeldUp, count_held_up
 from django_belay.problems.mismatches import describe_held_up
+from django_belay.queries.mismatches import HeldUp, count_held_up
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.inspection.mismatches import is_mismatched
+from django_belay.queries.mismatches import is_mismatched
 from django_belay.records.cleanup import REPLACED
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP

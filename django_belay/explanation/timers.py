@@ -9,8 +9,8 @@ from django.db.models import F, Q
 
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
-from django_belay.inspection.retrying import is_retrying_step
 from django_belay.models import Job, Step
+from django_belay.queries.retrying import is_retrying_step
 from django_belay.records.reserved import RETRY, SLEEP, THROTTLED
 from django_belay.records.step_history import unwrap
 from django_belay.records.wait_record import is_same_time

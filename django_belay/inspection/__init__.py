@@ -1,1 +1,1 @@
-"""Read access to the inspection index, a SQLite copy of the journal for the models and the admin."""
+"""The Django database backend for the inspection index, a SQLite copy of the journal that the models read."""

@@ -29,12 +29,12 @@ from django_belay.exceptions import BelayError
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.status import StatusSummary
 from django_belay.explanation.style import Style
-from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
 from django_belay.management.next_commands import list_commands
 from django_belay.parsing import parse_name
 from django_belay.problems import find_problems
+from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records.approval_record import is_raw_answer
 from django_belay.storage.base import Controlled
 

@@ -16,9 +16,9 @@ from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
 from django_belay.explanation.suggestions import list_sendable_signals, suggest_limit
-from django_belay.inspection.mismatches import is_mismatched
 from django_belay.models import Job
 from django_belay.problems.mismatches import format_command
+from django_belay.queries.mismatches import is_mismatched
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.workflows._handle import find_doomed_dependents
 

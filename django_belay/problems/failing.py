@@ -11,9 +11,9 @@ from django.db.models import Case, Count, Max, Min, When
 from django_belay._api.timezones import to_aware
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
-from django_belay.inspection.last_error import IsUnresolved
-from django_belay.inspection.retrying import MayRetryStep, StepRetry
 from django_belay.models import recovered_condition
+from django_belay.queries.last_error import IsUnresolved
+from django_belay.queries.retrying import MayRetryStep, StepRetry
 from django_belay.registry import registry
 
 #: Retries are normal. They are a problem once a job has failed this often, or this many jobs of a kind retry.

@@ -12,9 +12,9 @@ from django_belay._api.formatting import format_number
 from django_belay._platform import processes
 from django_belay.contract.outcome import DIFFERENCE, MISMATCH_SCOPE
 from django_belay.failures import stored_jobs
-from django_belay.inspection.last_error import LastError
-from django_belay.inspection.mismatches import HeldUp, count_held_up
 from django_belay.problems.base import Link, Problem, format_name
+from django_belay.queries.last_error import LastError
+from django_belay.queries.mismatches import HeldUp, count_held_up
 from django_belay.utils.printable import printable
 
 

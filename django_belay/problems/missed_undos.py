@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from django.db.models import BooleanField
 
 from django_belay.failures import stored_jobs
-from django_belay.inspection.last_error import ColumnFunc, LastError
 from django_belay.models import Signal
+from django_belay.queries.last_error import ColumnFunc, LastError
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 from django_belay.records.step_history import read_divergences
 

@@ -16,7 +16,7 @@ MAX_BYTES: Final = 65_536
 _OVERHEAD_BYTES: Final = 64
 
 
-class Message(NamedTuple):
+class LogMessage(NamedTuple):
     """A log record, formatted and masked.
 
     Attributes:
@@ -48,7 +48,7 @@ class Message(NamedTuple):
 class Line(NamedTuple):
     at: datetime
     attempt: int
-    message: Message
+    message: LogMessage
 
     @property
     def size(self) -> int:
@@ -71,7 +71,7 @@ class Tail(NamedTuple):
             match item:
                 case [str(at), int(attempt), str(), str(), str(), str(), bool(), *_]:
                     with suppress(ValueError):
-                        lines.append(Line(datetime.fromisoformat(at), attempt, Message(*item[2:7])))
+                        lines.append(Line(datetime.fromisoformat(at), attempt, LogMessage(*item[2:7])))
         return cls(tuple(lines), payload.get("truncated") is True)
 
     def encode(self) -> JSON:

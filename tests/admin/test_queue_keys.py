@@ -14,8 +14,8 @@ from django_belay import conf, queues
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import InvalidQueue
-from django_belay.inspection import keys
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.queries import keys
 from django_belay.testing import drain, override_belay
 from tests.admin.helpers import page_text, user_with
 from tests.app import jobs

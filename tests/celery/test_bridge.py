@@ -249,7 +249,7 @@ def test_retry_is_an_attempt_of_the_same_job(project):
     assert project.jobs()[0]["errors"] == ["KeyError 'not yet'"] * 2
     history = """
         from django.utils.timezone import now, timedelta
-        from django_belay.inspection.history import add_up, read_series
+        from django_belay.queries.history import add_up, read_series
         total = add_up(read_series(now() - timedelta(hours=1), now() + timedelta(hours=1), now=now()).values())
         print(total["succeeded"], total["retried"], total["failed"])
     """

@@ -49,7 +49,7 @@ REPORT = """
 RESUME_STUDIO = f"""
     import datetime, json
     from django_belay import approvals
-    from django_belay.inspection.history import read_series
+    from django_belay.queries.history import read_series
     from studio.jobs import app
     [nested] = client.list_jobs(kind="studio.nested")
     nested.signal("answer", version())

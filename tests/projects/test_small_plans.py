@@ -13,7 +13,7 @@ from django_belay.contract.names import channel
 from django_belay.contract.notification import Poke
 from django_belay.db import postgres
 from django_belay.db.job_connections import pool as job_pool
-from django_belay.db.job_connections.budget import Budget
+from django_belay.db.job_connections.budget import ConnectionBudget
 from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.services import Services
@@ -150,7 +150,7 @@ def test_jobs_make_way_for_clients_that_connect_later(
 ):
     monkeypatch.setattr(job_pool, "IDLE_S", 600)
     params = small_plan(kind, 20)
-    budget = Budget("default", shares=1, configured=configured, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=1, configured=configured, pool_size=None, logs=False)
     pool = job_pool.Pool(budget, expects_writes=True)
     budget.in_use = 10
     with ExitStack() as stack:
@@ -189,7 +189,7 @@ def test_only_the_first_job_takes_one_of_the_last_connections(
 ):
     monkeypatch.setattr("django_belay.db.job_connections.budget.STARTING_S", 600)
     params = small_plan("ROLE", 20)
-    budget = Budget("default", shares=2, configured=None, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=2, configured=None, pool_size=None, logs=False)
     pool = job_pool.Pool(budget, expects_writes=True)
     with ExitStack() as stack:
         if isolated:
@@ -207,7 +207,7 @@ def test_only_the_first_job_takes_one_of_the_last_connections(
 
 def test_job_without_room_does_not_connect_to_count(small_plan):
     params = small_plan("ROLE", 5)
-    budget = Budget("default", shares=1, configured=None, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=1, configured=None, pool_size=None, logs=False)
     budget.in_use = 2
     with ExitStack() as stack:
         lent, *others = [stack.enter_context(psycopg.connect(**params, autocommit=True)) for _ in range(3)]

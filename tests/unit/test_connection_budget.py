@@ -1,12 +1,12 @@
 import threading
 from types import SimpleNamespace
 
-from django_belay.db.job_connections.budget import Budget
+from django_belay.db.job_connections.budget import ConnectionBudget
 from tests.unit.engine.factories import make_run
 
 
 def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():
-    budget = Budget("default", shares=1, configured=2, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=1, configured=2, pool_size=None, logs=False)
     with budget.reserve(2, make_run(), 5) as first, budget.reserve(2, make_run(), 0.01) as second:
         assert (first, second) == (True, False)
         job = threading.Thread(target=lambda: budget.acquire(None, wait=True), daemon=True)
@@ -16,14 +16,17 @@ def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():
 
 
 def test_one_process_may_wait_for_the_connections_of_threads():
-    budget = Budget("default", shares=1, configured=4, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=1, configured=4, pool_size=None, logs=False)
     assert budget.count_room(2, 0) == 2
     budget.in_use = 4
     assert (budget.count_room(2, 0), budget.count_room(2, 2)) == (1, 0)
 
 
 def test_full_budget_has_no_waiters_until_a_job_asks():
-    budget, waiting = Budget("default", shares=1, configured=None, pool_size=1, logs=False), threading.Event()
+    budget, waiting = (
+        ConnectionBudget("default", shares=1, configured=None, pool_size=1, logs=False),
+        threading.Event(),
+    )
     budget.on_wait = waiting.set
     budget.acquire(None, wait=True)
     assert not budget.has_waiters()
@@ -40,7 +43,7 @@ def test_full_budget_has_no_waiters_until_a_job_asks():
 def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: now)
     monkeypatch.setattr("django_belay.db.job_connections.budget.time", clock)
-    budget, kept = Budget("default", shares=2, configured=None, pool_size=None, logs=False), []
+    budget, kept = ConnectionBudget("default", shares=2, configured=None, pool_size=None, logs=False), []
     for now in (0, 4, 8, 12, 16, 30):  # noqa: B007 - the clock reads it
         with budget.reserve(1, make_run(), 0):
             kept.append(budget.count_reserved_for_others())
@@ -48,7 +51,7 @@ def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch)
 
 
 def test_only_one_of_the_jobs_that_start_together_exceeds_a_configured_budget():
-    budget = Budget("default", shares=1, configured=1, pool_size=None, logs=False)
+    budget = ConnectionBudget("default", shares=1, configured=1, pool_size=None, logs=False)
     with budget.reserve(2, make_run(), 0) as first, budget.reserve(2, make_run(), 0) as second:
         assert (first, second, budget.is_first(make_run())) == (True, False, False)
     assert budget.is_first(make_run())

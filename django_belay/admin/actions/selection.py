@@ -19,9 +19,9 @@ from django_belay.admin.changelist.views import FilterOnlyChangeList
 from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
-from django_belay.inspection.last_error import FailureKey, LastError
-from django_belay.inspection.retrying import current_errors
 from django_belay.models import Job
+from django_belay.queries.last_error import FailureKey, LastError
+from django_belay.queries.retrying import current_errors
 
 from .definitions import ACTIONS
 from .progress import ActionRun

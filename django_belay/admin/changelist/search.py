@@ -12,9 +12,9 @@ from django.db.models import Q
 
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.urls import parse_digits
-from django_belay.inspection.search import filter_terms, is_value_term, parse_terms
 from django_belay.models import Job
 from django_belay.parsing import ParseError
+from django_belay.queries.search import filter_terms, is_value_term, parse_terms
 from django_belay.registry import registry
 
 

@@ -31,10 +31,10 @@ from django_belay.admin.urls import link, page_url, parse_digits
 from django_belay.explanation.states import with_display_state
 from django_belay.explanation.times import format_elapsed, format_relative, get_now, is_infinite
 from django_belay.explanation.values import MAX_BYTES
-from django_belay.inspection.last_error import LastError
-from django_belay.inspection.retrying import current_errors
-from django_belay.inspection.search import ERROR_KEYS
 from django_belay.models import Job
+from django_belay.queries.last_error import LastError
+from django_belay.queries.retrying import current_errors
+from django_belay.queries.search import ERROR_KEYS
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 

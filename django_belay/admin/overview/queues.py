@@ -16,10 +16,10 @@ from django_belay._api.formatting import DisplayCount, format_duration, format_n
 from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import tone_badge
 from django_belay.admin.urls import jobs_url, link, page_url
-from django_belay.inspection.recent import QueueOutcomes, RecentOutcomes
 from django_belay.models import JobState
 from django_belay.problems.base import Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics
+from django_belay.queries.recent import QueueOutcomes, RecentOutcomes
 from django_belay.queues import QueueInfo
 from django_belay.storage.base import QueueStats
 

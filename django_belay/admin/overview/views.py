@@ -40,16 +40,16 @@ from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.explanation.states import with_display_state
 from django_belay.explanation.times import format_relative
-from django_belay.inspection.recent import (
+from django_belay.models import Job, Overview
+from django_belay.problems.base import Link, Problem
+from django_belay.problems.metrics import Metrics, count_free_slots
+from django_belay.problems.rules import examine, running_jobs_link
+from django_belay.queries.recent import (
     RecentOutcomes,
     recent_outcomes,
     recent_spend,
     recent_spenders,
 )
-from django_belay.models import Job, Overview
-from django_belay.problems.base import Link, Problem
-from django_belay.problems.metrics import Metrics, count_free_slots
-from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.schedules import Schedule
 
 from .queues import LEVEL_TONES, QueueTable

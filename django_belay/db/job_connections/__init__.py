@@ -20,7 +20,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django_belay import conf
 from django_belay._compat.django import clear_query_log, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
-from django_belay.db.job_connections.budget import Budget, django_pool_size
+from django_belay.db.job_connections.budget import ConnectionBudget, django_pool_size
 from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
 
@@ -118,7 +118,7 @@ class JobConnections:
     def get_process_limit(self, run: Run) -> float:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
         count, headroom, queue = _count_connections(run), self._get_headroom(), run.job.queue
-        budget: Budget = self._pools[DEFAULT_DB_ALIAS].budget
+        budget: ConnectionBudget = self._pools[DEFAULT_DB_ALIAS].budget
         in_budget = max(budget.count_room(count, headroom.reserved), budget.is_first(run))
         return len(headroom.list_jobs(queue)) + min(headroom.count_room(count, queue), in_budget)
 
@@ -158,12 +158,12 @@ class JobConnections:
         )
         return connection
 
-    def _budget(self, alias: str) -> Budget:
+    def _budget(self, alias: str) -> ConnectionBudget:
         servers = {
             name: (entry["ENGINE"], entry["HOST"], entry["PORT"])
             for name, entry in connections.settings.items()
         }
-        budget = Budget(
+        budget = ConnectionBudget(
             alias,
             shares=self._processes * list(servers.values()).count(servers[alias]),
             configured=conf.get().job_connections,

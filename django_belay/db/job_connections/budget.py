@@ -36,7 +36,7 @@ _LONG_WAIT_S = 10.0
 _WARNING_INTERVAL_S = 60.0
 
 
-class Budget:
+class ConnectionBudget:
     """Grants connections in the order in which jobs ask for them.
 
     Args:

@@ -25,7 +25,7 @@ from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
 from django_belay._platform import channels, processes
-from django_belay.db.job_connections.budget import IDLE_S, Budget, find_room
+from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget, find_room
 from django_belay.engine.loop import Loop
 from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.capacity import Limit, read_limits
@@ -89,7 +89,7 @@ class Pool:
         holders: The bindings that have a connection now.
     """
 
-    def __init__(self, budget: Budget, *, expects_writes: bool, lend: Lend | None = None) -> None:
+    def __init__(self, budget: ConnectionBudget, *, expects_writes: bool, lend: Lend | None = None) -> None:
         self.budget = budget
         self._lend = lend
         self._expects_writes = expects_writes

@@ -39,7 +39,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.socket_passing import send_socket
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import ProcessDied, Snooze, StorageError, Timeout
-from django_belay.records.job_log import Message
+from django_belay.records.job_log import LogMessage
 from django_belay.storage.base import Ack
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Expecting:
     """The message of ``expect_result()``, which a job's process sends to the worker process."""
 
 
-_Progress = Call | Counted | Paused | Held | Expecting | CancelStage | Message | RefusedLimit
+_Progress = Call | Counted | Paused | Held | Expecting | CancelStage | LogMessage | RefusedLimit
 
 
 class IsolatedExecutor:
@@ -363,7 +363,7 @@ class _JobProcess:
                 self._services.wake_claims()
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
-            elif isinstance(message, Message):
+            elif isinstance(message, LogMessage):
                 if run.log:
                     run.log.add(message)
             elif isinstance(message, RefusedLimit):

@@ -24,7 +24,7 @@ from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.socket_passing import receive_socket
-from django_belay.records.job_log import Message
+from django_belay.records.job_log import LogMessage
 from django_belay.storage.base import Ack, Storage
 
 #: A process that waits this long for its next job closes its storage connections.
@@ -61,7 +61,7 @@ class _ForwardingLog:
         self._link = link
         self._is_closed = False
 
-    def add(self, message: Message) -> None:
+    def add(self, message: LogMessage) -> None:
         with self._link.send_lock:
             if not self._is_closed:
                 self._link.report(message)

@@ -24,14 +24,14 @@ from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
 from django_belay.handles import JobHandle
-from django_belay.inspection.retrying import step_errors
-from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.management.job_report import format_report
 from django_belay.management.log_report import log_as_json
 from django_belay.management.output import PrintingCommand
 from django_belay.parsing import clean, parse_ids, parse_money
+from django_belay.queries.retrying import step_errors
+from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records.messages import has_continued
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled

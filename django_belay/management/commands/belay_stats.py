@@ -9,12 +9,12 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import conf
 from django_belay.contract.admission import Rate
 from django_belay.failures import stats_with_retrying, stored_jobs
-from django_belay.inspection.keys import COUNTS, BusiestKeys, find_busiest_keys
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
 from django_belay.problems.step_rates import RateUsage
+from django_belay.queries.keys import COUNTS, BusiestKeys, find_busiest_keys
 
 COLUMNS = (
     "queue",

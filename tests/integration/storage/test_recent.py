@@ -9,8 +9,8 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Outcome, Succeeded
-from django_belay.inspection import recent
-from django_belay.inspection.recent import SLOTS, Spender, recent_outcomes, recent_spend, recent_spenders
+from django_belay.queries import recent
+from django_belay.queries.recent import SLOTS, Spender, recent_outcomes, recent_spend, recent_spenders
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep
 from tests.behaviour.operations import claim_unlimited
 from tests.integration.manual_worker import storage

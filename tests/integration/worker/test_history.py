@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.utils import timezone
 
 from django_belay import conf
-from django_belay.inspection.history import read_series
+from django_belay.queries.history import read_series
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.app import isolated_jobs, worker_jobs

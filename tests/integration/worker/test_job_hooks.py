@@ -17,7 +17,7 @@ from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
 
 from django_belay.db.job_connections import JobConnections
-from django_belay.db.job_connections.budget import Budget
+from django_belay.db.job_connections.budget import ConnectionBudget
 from django_belay.db.job_connections.pool import Pool
 from django_belay.management.processes.hooks import OwnSyncThread
 
@@ -162,7 +162,9 @@ def test_job_takes_the_newest_session_that_was_reset_or_else_the_oldest(
     monkeypatch: pytest.MonkeyPatch, reset_s: float, expected: int
 ) -> None:
     monkeypatch.setattr("django_belay.db.job_connections.pool.RESET_S", reset_s)
-    pool = Pool(Budget("default", shares=1, configured=3, pool_size=None, logs=False), expects_writes=True)
+    pool = Pool(
+        ConnectionBudget("default", shares=1, configured=3, pool_size=None, logs=False), expects_writes=True
+    )
     params = connection.get_connection_params()
     sessions = [pool.get(params) for _ in range(3)]
     try:

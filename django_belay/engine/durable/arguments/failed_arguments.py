@@ -21,7 +21,7 @@ from uuid import UUID
 from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
-from django_belay.records.job_log import Message
+from django_belay.records.job_log import LogMessage
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
 #: A step's function, its positional and keyword arguments, and the names in ``ignore_args``.
@@ -46,7 +46,7 @@ def log_failure(
         arguments = describe_arguments(invocation, is_sensitive)
         if arguments:
             text = clean_text(f"The step raised {kind.__name__}. Arguments: {arguments}", max_bytes=MAX_BYTES)
-            run.log.add(Message("ERROR", "django_belay", clean_text(step, max_bytes=MAX_BYTES), text))
+            run.log.add(LogMessage("ERROR", "django_belay", clean_text(step, max_bytes=MAX_BYTES), text))
 
 
 def describe_arguments(invocation: Invocation, is_sensitive: IsSensitive = lambda *_: False) -> str:

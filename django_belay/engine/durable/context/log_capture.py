@@ -15,7 +15,7 @@ from django_belay._compat.cpython import list_loggers
 from django_belay.engine.durable.concurrency.pools import find_caller
 from django_belay.engine.durable.context.log_text import Text, render
 from django_belay.engine.run import active_run
-from django_belay.records.job_log import Message
+from django_belay.records.job_log import LogMessage
 from django_belay.utils.log import is_own_logger
 from django_belay.utils.masking import clean_text
 
@@ -154,9 +154,9 @@ def _is_routine(record: logging.LogRecord) -> bool:
     return f"{record.name}.".startswith(_ROUTINE) and record.levelno < logging.WARNING
 
 
-def _build_message(record: logging.LogRecord, text: Text) -> Message:
+def _build_message(record: logging.LogRecord, text: Text) -> LogMessage:
     step, is_replayed = _locate()
-    return Message(
+    return LogMessage(
         level=clean_text(str(record.levelname), max_bytes=MAX_NAME_BYTES),
         logger=clean_text(str(record.name), max_bytes=MAX_NAME_BYTES),
         step=clean_text(step, max_bytes=MAX_NAME_BYTES, keep_end=True),

@@ -24,7 +24,7 @@ CREATE INDEX IF NOT EXISTS belay_jobs_retrying_idx ON belay_jobs (state) WHERE s
 
 CREATE INDEX IF NOT EXISTS belay_jobs_ended_idx ON belay_jobs (state, finished_at) WHERE finished_at IS NOT NULL
 
--- The expression must match IsUnresolved in inspection/last_error.py. It is a column rather than a condition,
+-- The expression must match IsUnresolved in queries/last_error.py. It is a column rather than a condition,
 -- because SQLite has no statistics here and prefers the index in which it can look up the most columns.
 CREATE INDEX IF NOT EXISTS belay_jobs_unresolved_idx ON belay_jobs (
   state,

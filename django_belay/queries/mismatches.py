@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from django.db.models import Count
 
 from django_belay.contract.outcome import MISMATCH_SCOPE
-from django_belay.inspection.last_error import ColumnFunc
+from django_belay.queries.last_error import ColumnFunc
 
 #: The most frozen jobs to read, and the most members of their workflows.
 MAX_EXAMINED: Final = 5_000

@@ -22,9 +22,9 @@ from django.utils.text import smart_split, unescape_string_literal
 from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.exceptions import InvalidInput
-from django_belay.inspection.last_error import LastError
-from django_belay.inspection.retrying import HasStepRetry, StepErrors
 from django_belay.parsing import ParseError, clean
+from django_belay.queries.last_error import LastError
+from django_belay.queries.retrying import HasStepRetry, StepErrors
 
 #: Each term adds a condition to the query.
 MAX_TERMS: Final = 20

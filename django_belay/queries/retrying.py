@@ -7,7 +7,7 @@ from typing import Any
 from django.db.models import BooleanField, Case, F, IntegerField, JSONField, Q, When
 from django.db.models.lookups import Exact
 
-from django_belay.inspection.last_error import ColumnFunc
+from django_belay.queries.last_error import ColumnFunc
 
 
 class StepRetry(ColumnFunc):
