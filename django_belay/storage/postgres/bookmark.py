@@ -5,6 +5,9 @@ an older transaction is open, and the backlog of partition keys that are at thei
 them misses jobs that become ready in that part, such as late commits. A bookmark is therefore used only if the
 last scan from the start was expensive, and only for a time in proportion to its cost. On an overloaded
 server that time could pass during the scan itself, so the bookmark then lasts for a number of claims.
+
+A lookup by partition key meets the same dead entries, and each costs it a page of the table, because a key's jobs are
+scattered. It therefore starts at a *floor*: a position before which the scan found no job.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import StoreMixin
@@ -28,6 +31,8 @@ Positions: TypeAlias = Mapping[int, tuple[datetime | None, int]]
 
 #: While a scan from the start reads fewer index entries than this, every claim makes one.
 MIN_ENTRIES = 5_000
+#: Lookups by key use a floor if the last scan from the start passed this many index entries.
+MIN_DEAD_ENTRIES = 500
 #: The time until the next scan from the start, for each entry that the last one read.
 TIME_PER_ENTRY: Final = timedelta(microseconds=4)
 #: A slow scan from the start serves this many claims, unless they take SLOW_SCAN_FACTOR times as long as it did.
@@ -37,6 +42,25 @@ SLOW_SCAN_FACTOR = 10
 COMMIT_MARGIN: Final = timedelta(seconds=1)
 #: A bookmark with more priorities and keys than this would cost more than it saves.
 MAX_SIZE = 200
+
+
+class Floor(NamedTuple):
+    """A position in the claim order of a whole queue."""
+
+    priority: int
+    ready_at: datetime
+    id: int
+
+    @classmethod
+    def below(cls, priority: int, ready_at: datetime | None, job_id: int, *, now: datetime) -> Floor:
+        """Return a floor that includes this job, and those that are being committed now."""
+        return cls(priority, *min((ready_at or EARLIEST, job_id), (now - COMMIT_MARGIN, 0)))
+
+
+def floor_params(floor: Floor | None) -> dict[str, Any]:
+    """Return the parameters of ``_above_floor.sql``. No floor can include jobs without a usable time."""
+    values = floor if floor and floor.ready_at > EARLIEST else (None, None, None)
+    return dict(zip(("floor_priority", "floor_ready_at", "floor_id"), values, strict=True))
 
 
 @dataclass(slots=True)
@@ -49,11 +73,14 @@ class Bookmark:
         marks: The position at which to start reading each priority, or ``None`` to start at its first row.
         passed: The partition keys that have jobs before the marks.
         has_key_rates: Whether the queue has a rate limit per key. Any number of keys can then be at their limit.
+        has_dead_rows: Whether the last scan from the start passed many dead entries.
     """
 
     marks: dict[int, Position | None] = field(default_factory=dict)
     passed: Sequence[str] = ()
     has_key_rates: bool = False
+    has_dead_rows: bool = False
+    _floor: Floor | None = None
     _scanned_at: datetime = EARLIEST
     _scan_duration: timedelta = timedelta(0)
     _entries: int = 0
@@ -73,7 +100,7 @@ class Bookmark:
         expires_at = self._scanned_at + lifetime
         self._is_rescan = self._entries < MIN_ENTRIES or not self._scanned_at <= now < expires_at
         if self._is_rescan:
-            self.marks, self.passed = dict.fromkeys(self.marks), ()
+            self.marks, self.passed, self._floor = dict.fromkeys(self.marks), (), None
             self._scanned_at, self._entries, self._claims = now, 0, 0
         with suppress(IndexError):  # An overlapping claim may take the last position.
             while self._released:
@@ -85,10 +112,24 @@ class Bookmark:
         """Make the next claim read from a job that has become ready without moving to the end of the queue."""
         self._released.append((priority, position))
 
+    def add_scan(self, entries: int, *, live: int = 0) -> None:
+        """Count the index entries that the current claim has passed, of which up to ``live`` were not dead."""
+        if self._is_rescan and not self._entries:
+            self.has_dead_rows = entries - live >= MIN_DEAD_ENTRIES
+        self.add_cost(entries)
+
     def add_cost(self, entries: int) -> None:
-        """Count the index entries that the current claim has read, or other work in the same unit."""
+        """Count work of the current claim, as a number of index entries."""
         if self._is_rescan:
             self._entries += entries
+
+    def get_floor(self) -> Floor | None:
+        """Return the position from which to look up the jobs of passed keys, or ``None`` for each key's first."""
+        return self._floor if self.has_dead_rows else None
+
+    def lower_floor(self, floor: Floor) -> None:
+        """Include the first job that a claim has examined. Only a scan from the start raises the floor."""
+        self._floor = min(floor, self._floor or floor)
 
     def end_claim(self, duration_s: float) -> None:
         if self._is_rescan:

@@ -20,7 +20,14 @@ from django_belay.exceptions import Contended
 from django_belay.records.slices import Slices
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres.acks import read_simple_acks, simple_ack_params
-from django_belay.storage.postgres.bookmark import Bookmark, BookmarkMixin, Positions, mark_params
+from django_belay.storage.postgres.bookmark import (
+    Bookmark,
+    BookmarkMixin,
+    Floor,
+    Positions,
+    floor_params,
+    mark_params,
+)
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import EARLIEST
@@ -121,7 +128,7 @@ def _claim(
     jobs = _read_claim(claimed(), takes, bookmarks, now) if takes else []
     claimable, entries = checked()[0] if check else ((), 0)
     for queue in limited:
-        bookmarks[queue].add_cost(entries)
+        bookmarks[queue].add_scan(entries)
         bookmarks[queue].advance({}, has_more=queue in claimable, now=now)
     if locked:
         jobs += locked.finish(claimed_limited())
@@ -151,7 +158,7 @@ def _read_claim(
     for job in jobs:
         by_queue[job.queue].append(job)
     for queue, claimed in by_queue.items():
-        bookmarks[queue].add_cost(entries - len(jobs))
+        bookmarks[queue].add_scan(entries - len(jobs))
         bookmarks[queue].advance(_find_last(claimed), has_more=len(claimed) == takes[queue], now=now)
     return [job for claimed in by_queue.values() for job in claimed]
 
@@ -197,9 +204,11 @@ class _LimitedClaim:
             return transaction.send("claim_limited_sliced" if is_strict else "claim_limited", params)
         if self._bookmark.passed:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
-            self._throttled = transaction.send(name, params)
+            self._throttled = transaction.send(name, params | floor_params(self._bookmark.get_floor()))
         if self._turns:
-            self._search, extra = self._turns.prepare(transaction, params, may_share=self._may_share_search)
+            self._search, extra = self._turns.prepare(
+                transaction, params, may_share=self._may_share_search, use_floor=self._bookmark.has_dead_rows
+            )
             name = "claim_fair_sliced" if is_strict else "claim_fair"
             return transaction.send(name, params | extra)
         return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
@@ -217,7 +226,7 @@ class _LimitedClaim:
         # The leases are not renewed until this returns. The next claim continues from the bookmark.
         deadline = time.monotonic() + (self._params["lease_until"] - self._now).total_seconds() / 3
         with suppress(Contended):  # What has been committed must reach the caller.
-            if self._is_search_used_up(rows):
+            if self._needs_new_search(rows):
                 rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
             for tries in itertools.count(1):
                 marks = dict(self._bookmark.marks)
@@ -232,30 +241,36 @@ class _LimitedClaim:
                 rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
         return jobs
 
-    def _is_search_used_up(self, rows: Rows) -> bool:
-        """Return whether a fair claim that relied on an earlier search got no jobs although there was room."""
-        if self._turns is None or self._search is not None:
+    def _needs_new_search(self, rows: Rows) -> bool:
+        """Return whether a fair claim got no jobs because its search was used up, or began above a waiting job."""
+        if self._turns is None or any(row[0] is not None for row in rows):
             return False
-        claimed, (_, admitted, *_) = _split(rows)
-        return admitted > 0 and not claimed
+        _, (_, admitted, *_, priority, ready_at, job_id, is_missed) = _split(rows)
+        if is_missed:
+            self._turns.floor = Floor.below(priority, ready_at, job_id, now=self._now)
+        return bool(is_missed) or (self._search is None and admitted > 0)
 
     def _read(self, rows: Rows, jobs: list[Job]) -> bool:
         """Add the claimed jobs to ``jobs``, and return whether a longer scan might have found more."""
         claimed, (entries, admitted, *scan) = _split(rows)
         jobs += claimed
         self._take -= len(claimed)
-        self._bookmark.add_cost(entries - len(claimed))
+        self._bookmark.add_scan(entries - len(claimed), live=self._width)
         if self._limits.partition is None:
             self._bookmark.advance(_find_last(claimed), has_more=len(claimed) == admitted, now=self._now)
             return False
         if not admitted:
             return False
-        has_more, priorities, ready_ats, ids, passed = scan[:5]
+        has_more, priorities, ready_ats, ids, passed, *first = scan[:8]
+        if first[0] is not None:
+            self._bookmark.lower_floor(Floor.below(*first, now=self._now))
         self._bookmark.passed = list(set(passed).union(*(keys for row in self._throttled() for keys in row)))
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
         if self._turns:
-            turns, candidates = scan[5:]
+            turns, candidates, *front, _ = scan[8:]
+            if front[0] is not None:
+                self._turns.floor = Floor.below(*front, now=self._now)
             self._turns.advance(
                 self._search, orjson.loads(turns or "[]"), candidates, {job.id for job in claimed}
             )
@@ -267,7 +282,7 @@ class _LimitedClaim:
 
     def _skip_passed_keys(self) -> None:
         """Move the marks past the whole backlog of the passed keys, if the queue has an index of its keys."""
-        params = {"passed": list(self._bookmark.passed)}
+        params = {"passed": list(self._bookmark.passed), **floor_params(self._bookmark.get_floor())}
         name = "skip_passed_per_key" if self._limits.has_key_rates else "skip_passed"
         rows = self._session.run(name, self._params | params)
         self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, *_ in rows})

@@ -9,6 +9,9 @@ each from D and A, and leaves the cursor at A.
 
 The search for those keys must be planned each time, which takes as long as a claim. Claims in quick succession
 therefore share one larger search, for as long as they take its jobs roughly in the order that it predicted.
+
+Among many dead rows, the search starts at the floor that the previous claim found (see ``bookmark.py``). The claim's
+own scan checks that floor, and the claim is repeated if the search has missed a job.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final
 
+from django_belay.storage.postgres.bookmark import Floor, floor_params
 from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import Params, Reply, Session, Transaction
 from django_belay.utils.log import get_logger
@@ -54,8 +58,13 @@ class _Search:
 
 @dataclass(slots=True)
 class Turns:
-    """One fair queue's cursors in one process."""
+    """One fair queue's cursors in one process.
 
+    Attributes:
+        floor: The first job of the last priority that a claim scanned. A wrong one costs only a round trip.
+    """
+
+    floor: Floor | None = None
     _cursors: dict[int, int] = field(default_factory=dict)
     # The priority of the first job that the last claim left. The search for keys starts at its cursor.
     _priority: int = _LAST_PRIORITY
@@ -63,6 +72,7 @@ class Turns:
     _known: Sequence[int] = ()
     _search: _Search = field(default_factory=_Search)
     _searched_at: datetime = EARLIEST
+    _searched_from: Floor | None = None
     _claimed_at: datetime = EARLIEST
     _is_predictable: bool = False  # Whether the last claim followed the search's order.
     _jobs_left: int = 0  # The jobs of the search that the next claim can expect to find.
@@ -83,7 +93,7 @@ class Turns:
             )
 
     def prepare(
-        self, transaction: Transaction, params: Params, *, may_share: bool
+        self, transaction: Transaction, params: Params, *, may_share: bool, use_floor: bool
     ) -> tuple[Reply | None, dict[str, Any]]:
         """Send a search for the next keys if one is needed. Return its reply and the claim's further parameters."""
         now, take, cursors = params["now"], params["take"], self._cursors
@@ -95,13 +105,15 @@ class Turns:
         }
         if not self._has_index:
             transaction.send("find_turns_unindexed", params)
-            return list, extra
+            return list, extra | floor_params(None)
         is_shared = may_share and self._is_predictable and abs(now - self._claimed_at) < SEARCH_LIFETIME / 2
         age, self._claimed_at = abs(now - self._searched_at), now
         if is_shared and age < SEARCH_LIFETIME and self._jobs_left > take:
             found = {"found": self._search.locations, "found_width": take + SPARE_KEYS, "width": take}
-            return None, extra | found
+            return None, extra | found | floor_params(self._searched_from)
         self._searched_at, self._jobs_left = now, 0
+        self._searched_from = (self.floor or Floor.below(0, now, 0, now=now)) if use_floor else None
+        extra |= floor_params(self._searched_from)
         max_keys = take + (JOBS_AHEAD if is_shared else SPARE_KEYS)
         search = {
             "cursor": self._get_start(),
@@ -111,7 +123,7 @@ class Turns:
             "max_keys": max_keys,
             "max_steps": max_keys + 1 + min(age // TIME_PER_SKIP, MAX_SKIPS),  # Starting a lap takes a step.
         }
-        return transaction.send("find_turns", {**params, **search}), extra
+        return transaction.send("find_turns", {**params, **extra, **search}), extra
 
     def advance(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from datetime import timedelta
@@ -165,6 +166,8 @@ def test_claims_follow_the_rules_of_the_contract(request, worker, connection, cl
     if seed % 5:
         monkeypatch.setattr(bookmark, "MIN_ENTRIES", 0)
         monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(seconds=rng.choice([0.1, 60])))
+    if seed % 3:
+        monkeypatch.setattr(bookmark, "MIN_DEAD_ENTRIES", -math.inf)
     rate = rng.choice([None, Rate(allowed=rng.randint(10, 40), period_s=3, estimate=rng.randint(0, 3))])
     partition = rng.choice([None, PARTITION, PARTITION])
     if seed >= 30:
@@ -292,6 +295,21 @@ def test_bookmark_outlasts_a_slow_scan(worker, old_transaction, connection, cloc
     assert [is_rescan(2) for _ in range(10)] == [True, False, False, False, False] * 2
     # A worker that rarely claims doesn't make a late commit wait for several claims.
     assert [is_rescan(60) for _ in range(2)] == [True, True]
+
+
+def test_passed_keys_are_looked_up_without_their_dead_entries(
+    worker, key_index, old_transaction, connection, clock
+):
+    worker.add("abc" * 500)
+    connection.execute("UPDATE belay_jobs SET state = 'succeeded'")
+    clock.advance(5)
+    noisy, others = worker.add("a" * 600), worker.add("bc")
+    clock.advance(5)
+    first, second = [], []
+    # Only the scan from the start passes them.
+    assert 1_500 < worker.count_reads(lambda: first.extend(worker.claim(4, PER_TENANT))) < 2_200
+    assert worker.count_reads(lambda: second.extend(worker.claim(4, PER_TENANT, first))) < 100
+    assert ids(first + second) == [*noisy[:2], *others, *noisy[2:4]]
 
 
 def test_released_member_does_not_wait_for_a_scan_from_the_start(worker, clock, monkeypatch):

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.storage.postgres import pipeline, schema, statements
-from django_belay.storage.postgres.bookmark import Bookmark, mark_params
+from django_belay.storage.postgres.bookmark import Bookmark, floor_params, mark_params
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.statements import statement
 from django_belay.testing.postgres import PostgresServer
@@ -92,7 +92,7 @@ def limited_params(**changes: Any) -> dict[str, Any]:
     rate |= {"mirror": "m", "mirror_offset": 0, "first_window": 0, "last_window": 60, "is_per_key": True}
     rate |= {"slice_prefix": "s", "slice": 9, "first_slice": 0, "last_slice": 9}
     partition = {"field": "input", "key": "t", "per_key": 5, "width": 100, "passed": [], "index": "none"}
-    partition |= {"priorities": [], "cursors": [], "found": "{}", "found_width": 0}
+    partition |= {"priorities": [], "cursors": [], "found": "{}", "found_width": 0, **floor_params(None)}
     return claim_params(**{"queue": "q", "take": 100, "global_limit": 10**6, **rate, **partition, **changes})
 
 
@@ -498,7 +498,7 @@ def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connecti
             )
 
 
-def _planned_statements() -> list[str]:
+def list_planned_statements() -> list[str]:
     """Return the names of the statements that EXPLAIN accepts."""
     directory = Path(statements.__file__).parent / "sql"
     names = sorted(path.stem for path in directory.glob("*/[!_]*.sql"))
@@ -513,7 +513,7 @@ def test_statements_do_not_trigger_jit_on_unanalyzed_database(connection: psycop
     costs = {}
     with connection.transaction(force_rollback=True):
         connection.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        for name in _planned_statements():
+        for name in list_planned_statements():
             text = statement(name)
             param_names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", text)))
             for number, param in enumerate(param_names, 1):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from contextlib import closing
@@ -20,6 +21,7 @@ from tests.behaviour.postgres.test_bookmarks import PARTITION, QUEUE, Worker
 pytestmark = pytest.mark.slow
 
 worker, key_index = test_bookmarks.worker, test_bookmarks.key_index
+old_transaction = test_bookmarks.old_transaction
 FAIR = Limits(partition=PARTITION, fair=True)
 
 
@@ -89,8 +91,52 @@ def test_claim_reads_neither_backlogs_nor_scheduled_jobs(worker, key_index, conn
         clock.advance(1)
 
 
+@pytest.mark.parametrize("backlog", [1, 200])
+@pytest.mark.parametrize("priority", [0, 5])
+def test_search_does_not_read_dead_entries(
+    worker, key_index, old_transaction, connection, clock, backlog, priority
+):
+    worker.add(list(range(20)) * 50, priority=priority)
+    connection.execute("UPDATE belay_jobs SET state = 'succeeded'")
+    reads = []
+    for _ in range(3):
+        clock.advance(5)
+        worker.add([number % 20 for number in range(backlog)], priority=priority)
+        reads.append(worker.count_reads(lambda: run([worker], 1, 2)))
+    assert max(reads[1:]) < 1_300  # The scan from the start passes them once.
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_floor_does_not_change_the_turns(key_index, behaviour_params, connection, clock, monkeypatch, seed):
+    """Jobs appear at any position: late commits, retries, scheduled jobs and those without a ``ready_at``."""
+
+    def claim_all(min_dead_entries):
+        monkeypatch.setattr(bookmark, "MIN_DEAD_ENTRIES", min_dead_entries)
+        connection.execute("DELETE FROM belay_jobs")
+        rng, worker, added, claimed, running = (
+            random.Random(seed),
+            Worker(behaviour_params, clock),
+            [],
+            [],
+            [],
+        )
+        with closing(worker.store):
+            for _ in range(40):
+                ready_at = clock.advance(1) + timedelta(seconds=rng.choice([-600, -5, 0, 0, 3]))
+                keys = rng.choice("abcdefg") * rng.choice([0, 1, 1, 12]) + rng.choice("abcdefg")
+                added += worker.add(keys, priority=rng.choice([-1, 0, 0, 5]), ready_at=ready_at)
+                if rng.random() < 0.1:
+                    connection.execute("UPDATE belay_jobs SET ready_at = NULL WHERE id = %s", [added[-1]])
+                running = worker.claim(rng.randint(1, 3), FAIR, finished=running)
+                claimed.append([added.index(job.id) for job in running])
+        return claimed
+
+    assert claim_all(-math.inf) == claim_all(math.inf)
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_bookmark_hides_no_job_that_could_start(worker, key_index, clock, monkeypatch, seed):
+    monkeypatch.setattr(bookmark, "MIN_DEAD_ENTRIES", -math.inf if seed else math.inf)
     monkeypatch.setattr(bookmark, "MIN_ENTRIES", 1)
     monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(hours=1))
     rng, waiting, running = random.Random(seed), {}, []

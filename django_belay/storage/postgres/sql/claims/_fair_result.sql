@@ -8,6 +8,6 @@ reached AS MATERIALIZED (
 SELECT j.*, s.*
   FROM (SELECT summary.*,
                (SELECT json_agg(ARRAY[t.id, t.priority, t.hash] ORDER BY t.number)::text FROM turn AS t) AS turns,
-               ARRAY (SELECT c.id FROM candidate AS c) AS candidates
-          FROM summary) AS s
+               ARRAY (SELECT c.id FROM candidate AS c) AS candidates, front.*
+          FROM summary LEFT JOIN front ON true) AS s
   FULL JOIN claimed AS j ON false

@@ -1,5 +1,15 @@
 -- Lock the first "take" jobs of "allowed" in the order of their turns. Jobs beyond the horizon qualify, unless a
 -- job with a higher priority could lie in between. Pick nothing if other workers have used up a shared search.
+-- The scan has found all jobs of the priorities before its last, so only that one needs the search. "front" is its
+-- first job. Pick nothing if the search's floor is above it, or in another priority.
+front AS MATERIALIZED (
+  SELECT c.priority, c.ready_at, c.id,
+         (TABLE horizon) IS NOT NULL AND floor.id IS NOT NULL
+           AND (c.priority = floor.priority AND (c.ready_at, c.id) >= (floor.ready_at, floor.id)) IS NOT TRUE AS is_missed
+    FROM (SELECT c.* FROM candidate AS c WHERE c.is_scanned ORDER BY c.priority DESC, c.position LIMIT 1) AS c,
+         (SELECT %(floor_priority)s::int, %(floor_ready_at)s::timestamptz, %(floor_id)s::bigint)
+           AS floor (priority, ready_at, id)
+),
 turn AS MATERIALIZED (
   SELECT c.tid, c.id, c.priority, c.position, c.hash,
          row_number() OVER (ORDER BY c.priority, c.load, c.hash <= c.cursor, c.hash) AS number
@@ -15,5 +25,5 @@ picked AS MATERIALIZED (
     FROM wanted AS w
    CROSS JOIN LATERAL (
      SELECT r.id FROM (SELECT t.* FROM turn AS t ORDER BY t.number) AS r, LATERAL ({lock_due}) AS l LIMIT w.take) AS r
-   WHERE (SELECT count(*) FROM found) >= LEAST(w.take, %(found_width)s::bigint)
+   WHERE (SELECT count(*) FROM found) >= LEAST(w.take, %(found_width)s::bigint) AND (SELECT is_missed FROM front) IS NOT TRUE
 )

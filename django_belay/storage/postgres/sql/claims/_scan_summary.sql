@@ -10,8 +10,9 @@ summary AS MATERIALIZED (
          ARRAY (SELECT DISTINCT c.key FROM candidate AS c
                  WHERE c.id <> ALL (ARRAY (SELECT p.id FROM picked AS p))
                    AND (c.position <= COALESCE(reached.position, c.position)
-                        OR c.key = ANY ((SELECT %(passed)s::text[])::text[]))) AS passed
-    FROM origin, wanted AS w, reached,
+                        OR c.key = ANY ((SELECT %(passed)s::text[])::text[]))) AS passed,
+         first.priority AS first_priority, first.ready_at AS first_ready_at, first.id AS first_id
+    FROM origin, wanted AS w, reached LEFT JOIN candidate AS first ON first.position = 1,
          (SELECT array_agg(priority) AS priorities, array_agg(ready_at) AS ready_ats, array_agg(id) AS ids
             FROM last) AS l
 )

@@ -7,7 +7,7 @@ set_config('belay.passed', ARRAY (
    CROSS JOIN LATERAL (
      SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
       WHERE j.state = 'ready' AND j.queue = %(queue)s::text
-        AND hashtextextended({key}, 0) = hashtextextended(k.key, 0)
+        AND hashtextextended({key}, 0) = hashtextextended(k.key, 0) AND {above_floor}
         AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
       ORDER BY j.priority, j.ready_at NULLS FIRST, j.id
       LIMIT least(%(per_key)s::bigint, %(take)s::bigint) + 1) AS r

@@ -5,6 +5,7 @@
 -- - the number of index entries read, and the number of jobs that the rate limit admitted
 -- - whether the scan ended before the queue did
 -- - the last job that was examined in each priority, and the keys that have jobs left before those
+-- - the first job that was examined
 WITH {marks},
 {admit},
 {rank},

@@ -17,7 +17,7 @@ WITH RECURSIVE head AS (
     FROM head AS h LEFT JOIN LATERAL (
       SELECT hashtextextended({key}, 0) AS hash, j.priority, (j.ready_at > %(now)s::timestamptz) IS NOT TRUE AS is_due
         FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-       WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+       WHERE j.state = 'ready' AND j.queue = %(queue)s::text AND {in_search}
          AND (hashtextextended({key}, 0), j.priority) > (h.hash, h.priority)
        ORDER BY 1, j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1) AS f ON true
    WHERE h.found < %(max_keys)s::int AND h.steps < %(max_steps)s::int AND (h.laps = 0 OR f.hash <= %(cursor)s::bigint)
@@ -33,7 +33,7 @@ job AS (
    CROSS JOIN LATERAL (
      SELECT r.*, row_number() OVER () AS rank FROM (
        SELECT j.ctid AS tid, j.id, j.priority, j.ready_at FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-        WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+        WHERE j.state = 'ready' AND j.queue = %(queue)s::text AND {in_search}
           AND (hashtextextended({key}, 0), j.priority) >= (k.hash, k.priority) AND hashtextextended({key}, 0) <= k.hash
         ORDER BY hashtextextended({key}, 0), j.priority, j.ready_at NULLS FIRST, j.id LIMIT %(size)s::bigint) AS r
       LIMIT (%(size)s::bigint - 1) / k.keys + 1) AS r  -- An equal share, rounded up.
