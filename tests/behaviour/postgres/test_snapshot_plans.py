@@ -1,0 +1,249 @@
+"""No statement reads the dead rows that an old snapshot, such as a backup's, keeps in the tables.
+
+Every statement in ``sql/`` runs twice: for a job and keys without a history, and for ones whose earlier jobs have
+finished. A new statement is included automatically. Its parameters get the value for their name in
+``make_values()``, or else the default for their type, so give a value to each parameter that chooses rows.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import timedelta
+from typing import Any
+
+import psycopg
+import pytest
+
+from django_belay.contract.admission import Partition
+from django_belay.storage.postgres import schema, sweeps
+from django_belay.storage.postgres.bookmark import Bookmark, Floor, floor_params, mark_params
+from django_belay.storage.postgres.partition import index_name
+from django_belay.storage.postgres.pool import PoolOptions, PoolSession
+from django_belay.storage.postgres.statements import statement
+from django_belay.testing.postgres import PostgresServer
+from soak.database import fresh_database
+from tests.behaviour.postgres.test_claim_plan import NOW, limited_params, list_planned_statements
+
+pytestmark = pytest.mark.slow
+
+
+def because(reason: str, *names: str) -> dict[str, str]:
+    return dict.fromkeys(names, reason)
+
+
+#: The statements that read the dead rows of other jobs and keys, and why.
+READS_ALL_HISTORY = {
+    **because("It must find every expired lease, and runs once per sweep.", "find_expired"),
+    **because("It is the fallback for a fair queue without its index.", "find_turns_unindexed"),
+    **because("Pruning must find every old row, and runs rarely.", "prune_rate", "prune_signals"),
+    "find_held_keys": "Not fixed yet.",
+    "find_stalled_lines": "Not fixed yet.",
+    "release_first_jobs": "Not fixed yet.",
+
+    "new_held_jobs": "Not fixed yet.",
+    "page_awaiting": "Not fixed yet.",
+    "page_debounced_lines": "Not fixed yet.",
+    "page_held": "Not fixed yet.",
+    "page_inboxes": "Not fixed yet.",
+    "page_serial_lines": "Not fixed yet.",
+    "page_signals": "Not fixed yet.",
+
+    **because("Not fixed yet.", "clear_signal_in_run", "find_signals", "find_descendants", "find_passed", "find_passed_per_key", "skip_passed", "skip_passed_per_key"),
+}  # fmt: skip
+#: The statements that may read the dead rows of the job or key that they are given, and why.
+READS_OWN_HISTORY = {
+    **because(
+        "It returns or deletes all rows of a job, scope or workflow.",
+        "children", "delete_jobs", "find_job_data", "list_signals", "workflow_jobs", "workflow_members",
+        "workflow_states",
+    ),
+    **because(
+        "Not fixed yet.",
+        "find_message", "find_stranded_messages", "find_waiters", "has_incomplete_child", "has_incomplete_spawned",
+        "has_open_member", "lock_rows", "put_message", "put_signal",
+    ),
+
+    "find_by_unique_key": "Not fixed yet.",
+    "find_key_holder": "Not fixed yet.",
+    "find_last_runs": "Not fixed yet.",
+    "find_waiting_jobs": "Not fixed yet.",
+    "insert_unique": "Not fixed yet.",
+    "merge_calls": "Not fixed yet.",
+
+    "take_step_unit": "Not fixed yet.",
+}  # fmt: skip
+#: The statements that no job causes, and that are not checked.
+NOT_CHECKED = {
+    **because(
+        "It exports a whole table.", *(name for name in list_planned_statements() if name.startswith("dump_"))
+    ),
+    **because("It describes whole queues for an operator.", "list_used_queues", "queue_kinds", "queue_stats"),
+    **because("An operator runs it.", "lift_step_pauses"),
+}
+
+#: The finished jobs of each kind, and the dead rows that a statement may read.
+COUNT, MAX_DEAD_ROWS = 200, 50
+PARTITION = Partition(column="input", key="t")
+#: The IDs of two running jobs. Each has a key, ``get_key(ID)``, which sorts before the keys of all other jobs.
+NEW, OLD = 1, 2
+EARLIER = NOW - timedelta(hours=1)
+
+# Half of the history belongs to OLD or its key. In the other half, each job has a parent and a key of its own.
+# A key allows only one unfinished job, so the jobs are inserted and finished in rounds.
+HISTORY = """
+DO $$ DECLARE round int; added bigint[]; BEGIN
+  CREATE TEMPORARY TABLE history AS
+  SELECT n, least(n, %(count)s) AS turn, CASE WHEN n <= %(count)s THEN %(old_key)s ELSE md5(n::text) END AS key,
+         CASE WHEN n <= %(count)s THEN %(old)s ELSE 1000000 + n END AS owner, %(earlier)s + n * interval '1 ms' AS at
+    FROM generate_series(1, 2 * %(count)s) AS n;
+  PERFORM setval('belay_jobs_id_seq', 10);
+
+  FOR round IN 1..%(count)s LOOP
+    WITH inserted AS (
+      INSERT INTO belay_jobs (kind, queue, state, input, meta, parent_id, unique_key, unique_mode, workflow_id,
+                              wf_name, wf_deps, await_scope, await_name, ready_at, inserted_at)
+      SELECT 'k', 'q', 'held', jsonb_build_object('t', key), jsonb_strip_nulls(jsonb_build_object('$serial', j.serial)),
+             j.parent_id, j.unique_key, j.unique_mode, j.workflow_id, j.wf_name, array_remove(ARRAY[j.dep], NULL),
+             'job:' || owner, 'go', at, at
+        FROM history, LATERAL (VALUES
+             (NULL, owner, '$spawn:' || owner || ':all:' || n, 'always', NULL, NULL, NULL),
+             (key, NULL, key, 'incomplete', NULL, NULL, NULL),
+             (NULL, NULL, '$debounce:' || key, 'incomplete', key, 'm' || n, 'm' || n - 1),
+             (NULL, NULL, '$debounce-next:' || key, NULL, NULL, NULL, NULL)
+             ) AS j (serial, parent_id, unique_key, unique_mode, workflow_id, wf_name, dep)
+       WHERE turn = round RETURNING id)
+    SELECT array_agg(id) INTO added FROM inserted;
+    DELETE FROM belay_jobs WHERE id = ANY (added) AND unique_mode IS NULL;  -- Debounced calls are merged.
+    UPDATE belay_jobs SET state = 'awaiting' WHERE id = ANY (added) AND workflow_id IS NOT NULL;
+    UPDATE belay_jobs SET state = 'ready', await_scope = NULL, await_name = NULL WHERE id = ANY (added);
+    UPDATE belay_jobs SET state = 'running', attempt = 1, started_at = ready_at, lease_until = ready_at + '30 s'
+     WHERE id = ANY (added);
+    UPDATE belay_jobs SET state = 'succeeded', finished_at = ready_at, lease_until = NULL WHERE id = ANY (added);
+  END LOOP;
+
+  INSERT INTO belay_signals (scope, name, payload, inserted_at)
+  SELECT s.*, '{}', at FROM history, LATERAL (VALUES
+         ('job:' || owner, 'go' || n),
+         ('$inbox', key || ':' || lpad(n::text, 19, '0')),
+         ('$waiters:job:' || owner || ':go', n::text)) AS s;
+  INSERT INTO belay_rate (bucket, window_start, count) SELECT '$ticket:' || key, n, 1 FROM history;
+  DELETE FROM belay_signals;
+  DELETE FROM belay_rate;
+
+  -- NEW and OLD, each with a child and a workflow member that are due.
+  INSERT INTO belay_jobs (id, kind, queue, state, attempt, leased_by, lease_until, inserted_at, started_at)
+  SELECT id, 'k', 'q', 'running', 1, 'n:1:1', %(now)s + '30 s', %(now)s, %(now)s FROM unnest(ARRAY[%(new)s, %(old)s]) AS id;
+  INSERT INTO belay_jobs (kind, queue, input, parent_id, unique_key, unique_mode, workflow_id, ready_at, inserted_at)
+  SELECT 'k', 'q', jsonb_build_object('t', key), id, '$spawn:' || id || ':all:0', 'always', key, %(now)s, %(now)s
+    FROM unnest(ARRAY[%(new)s, %(old)s]) AS id, lpad(id::text, 32, '0') AS key;
+END $$
+"""
+
+TYPE_DEFAULTS = {
+    "bigint": 1, "int": 1, "float8": 1, "bool": False, "boolean": False, "text": "1", "bytea": b"1",
+    "json": "[]", "jsonb": "[]", "timestamptz": NOW,
+}  # fmt: skip
+#: Values that differ from those of the same name in other statements.
+OVERRIDES: dict[str, dict[str, Any]] = {
+    "add_rollups": {"now": 0},
+    "find_expired": {"after": "-infinity"},
+    "restore_job_ids": {"old_ids": [], "new_ids": []},
+    **{one.statement: dict(one.start) for one in vars(sweeps).values() if isinstance(one, sweeps.Rotation)},
+}
+
+
+def get_key(job_id: int) -> str:
+    return f"{job_id:032}"
+
+
+def make_values(job_id: int) -> dict[str, Any]:
+    """Return the value of each parameter, by its name or by its name and type, for a job and its key."""
+    key, scope = get_key(job_id), f"job:{job_id}"
+    recent = (NOW - timedelta(seconds=1), 0)
+    lease = {"id": job_id, "attempt": 1, "leased_by": "n:1:1"}
+    return {
+        **limited_params(**mark_params({"q": Bookmark(marks={0: recent})})),
+        **floor_params(Floor(0, *recent)),
+        "index": index_name("q", PARTITION), "passed": [key], "cursor": 0, "max_keys": 20, "max_steps": 20,
+        "size": 20, "priority": 0, "limit": 20, "after_id": 0, "cap": 1000, "total": 1000, "waiting_total": 1000,
+        "id::bigint": job_id, "job_id": job_id, "parent_id": job_id, "ids::bigint[]": [job_id], "job_ids": [job_id],
+        "parents": [job_id], "pinned_at": None, "pinned_ats": [None], "leases": ["n:1:1"], "holders": ["n:1:1"],
+        "changes": json.dumps([{**lease, "state": "succeeded"}]), "states": ["succeeded"], "state": "succeeded",
+        "state::jsonb": "{}", "marks": json.dumps([{**lease, "payload": {}, "now": NOW.isoformat()}]),
+        "steps": json.dumps([{**lease, "name": "s", "start": 1, "size": 1, "usd_micros": 0, "tokens": 0}]),
+        "kind": "k", "meta": "{}", "payloads": ["1"], "wait_ms": None, "poke": None,
+        "scope": scope, "scopes": [scope], "name": "go", "names": ["go"], "to_job": True,
+        "workflow_id": key, "workflow_ids": [key], "stems": [f"$spawn:{job_id}:all"],
+        "unique_key": key, "unique_mode": "incomplete", "address": key, "keys": [key, f"$serial:{key}"],
+        "serial_keys": [key], "current_keys": [f"$debounce:{key}"], "next_keys": [f"$debounce-next:{key}"],
+        "prefix": f"{key}:", "prefixes": [f"{key}:"], "ticket_bucket": f"$ticket:{key}", "ticket": 10**6,
+    }  # fmt: skip
+
+
+def make_params(name: str, job_id: int) -> dict[str, Any]:
+    values = make_values(job_id)
+    if "%(field)s" not in statement(name):
+        values["key"] = get_key(job_id)  # In a claim, it is the partition's field.
+    values |= OVERRIDES.get(name, {})
+    params = {}
+    for param, cast in re.findall(r"%\((\w+)\)s\)?::(\w+(?:\[\])?)", statement(name)):
+        default = [] if cast.endswith("[]") else TYPE_DEFAULTS[cast]
+        params.setdefault(param, values.get(f"{param}::{cast}", values.get(param, default)))
+    return params
+
+
+@pytest.fixture(scope="module")
+def session(postgres_server: PostgresServer) -> Iterator[PoolSession]:
+    """A worker's session on a database whose whole history has passed while another session held a snapshot."""
+    with (
+        fresh_database(postgres_server, "belay_snapshot_plans") as database,
+        psycopg.connect(database.dsn, autocommit=True, cursor_factory=psycopg.ClientCursor) as connection,
+        psycopg.connect(database.dsn, autocommit=True) as backup,
+        closing(PoolSession(database.parameters, PoolOptions(size=1, prepare=True))) as session,
+    ):
+        schema.migrate(connection, partitions={"q": PARTITION})
+        backup.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        connection.execute("SET enable_seqscan = off")
+        values = {"count": COUNT, "new": NEW, "old": OLD, "old_key": get_key(OLD)}
+        connection.execute(HISTORY, {**values, "now": NOW, "earlier": EARLIER})
+        connection.execute("VACUUM ANALYZE")
+        yield session
+
+
+# An index returns the entries of dead rows too, but only visible rows count as fetched. A sequential scan
+# reads every dead row.
+DEAD_ROWS_READ = f"""
+SELECT sum(CASE WHEN relkind = 'i' THEN pg_stat_get_xact_tuples_returned(oid)
+                ELSE pg_stat_get_xact_numscans(oid) * {COUNT} END - pg_stat_get_xact_tuples_fetched(oid))::int
+  FROM pg_class WHERE relname ~ '^belay_(x_)?(jobs|signals|rate)' AND relkind IN ('i', 'r')
+"""
+
+
+class RollBack(Exception):
+    pass
+
+
+def count_dead_rows(session: PoolSession, name: str, params: dict[str, Any]) -> int:
+    """Run a statement as a worker does, roll it back and return the number of dead rows that it read."""
+    with suppress(RollBack), session.transaction() as transaction:
+        transaction.run("read_meta")  # Begin the transaction.
+        [(before,)] = transaction.connection.execute(DEAD_ROWS_READ.encode())
+        transaction.run(name, params)
+        [(after,)] = transaction.connection.execute(DEAD_ROWS_READ.encode())
+        raise RollBack
+    return int(after - before)
+
+
+@pytest.mark.parametrize("name", [name for name in list_planned_statements() if name not in NOT_CHECKED])
+def test_statement_reads_few_dead_rows(session: PoolSession, name: str) -> None:
+    new, old = (count_dead_rows(session, name, make_params(name, job_id)) for job_id in (NEW, OLD))
+    message = f"{name} read {new} dead rows for a new job or key, and {old} for an old one."
+    assert (new > MAX_DEAD_ROWS) == (name in READS_ALL_HISTORY), message
+    assert old <= MAX_DEAD_ROWS or name in READS_ALL_HISTORY | READS_OWN_HISTORY, message
+
+
+def test_listed_statements_exist() -> None:
+    assert {*READS_ALL_HISTORY, *READS_OWN_HISTORY, *NOT_CHECKED} <= set(list_planned_statements())
