@@ -348,7 +348,10 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
                 "max": format_number(maximum),
             }
     if limits.queue_limit is not None:
-        yield gettext("Global concurrency: %(max)s") % {"max": format_number(limits.queue_limit)}
+        text = gettext("Global concurrency: %(max)s")
+        if limits.partition is not None:
+            text = gettext("Total limit: %(max)s")
+        yield text % {"max": format_number(limits.queue_limit)}
     if limits.partition is not None and limits.global_limit is not None:
         yield gettext("Global concurrency: %(max)s per %(key)s") % {
             "max": format_number(limits.global_limit),

@@ -91,9 +91,9 @@ def test_counting_is_bounded(admin_client, monkeypatch):
 
 def test_override_keeps_the_options_and_cannot_store_them(admin_client):
     assert queues.put("imports", global_limit=1).opts == {"global_limit": 1}
-    assert "Global concurrency: 2 Global concurrency: 1 per tenant" in page_text(admin_client.get(PAGE))
+    assert "Total limit: 2 Global concurrency: 1 per tenant" in page_text(admin_client.get(PAGE))
     overview = page_text(admin_client.get(reverse("admin:belay_overview")))
-    assert "Global concurrency: 0 of 2; Global concurrency: 1 per tenant; Keys take turns" in overview
+    assert "Total limit: 0 of 2; Global concurrency: 1 per tenant; Keys take turns" in overview
     assert '1 per key, 2 in total - ["meta", "tenant"], fair' in command("belay_queue", "list")
     assert '"total_limit": 2, "fair": true' in command("belay_queue", "list", "--format=json")
     with pytest.raises(InvalidQueue, match="fair cannot be set at run time"):

@@ -152,6 +152,8 @@ def _usages(queue: QueueMetrics) -> Iterator[Usage]:
     limits, running = queue.info.effective.limits, queue.stats.running
     if limits.queue_limit is not None:
         text = _("Global concurrency: %(used)s of %(max)s")
+        if limits.partition is not None:
+            text = _("Total limit: %(used)s of %(max)s")
         yield _usage(text, running, limits.queue_limit)
     elif queue.slots:
         yield _usage(_("Slots in use: %(used)s of %(max)s"), running, queue.slots)
