@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections.abc
 import dataclasses
+import os
 import types
 import typing
 from collections.abc import Callable
@@ -81,6 +82,13 @@ class Compiler:
             return self._build_once(annotation, lambda: self._typed_dict(annotation))
         if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
             return self._build_once(annotation, lambda: self._dataclass(annotation))
+        if isinstance(annotation, type) and issubclass(annotation, os.PathLike):
+            raise ConfigurationError(
+                f"{_type_name(annotation)} is not a supported type for {self._subject}. A job can run or "
+                "resume on a machine that lacks the file, so use a temporary file within one step, or save "
+                'it in shared storage and pass its name as a str. See "Sharing a temporary file between '
+                'steps" in docs/explanation/replay-rules.md.'
+            )
         raise ConfigurationError(
             f"{_type_name(annotation)} is not a supported type for {self._subject}. Use JSON types, "
             "datetime, date, time, timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, "

@@ -75,6 +75,15 @@ def test_step_with_unsupported_return_type(monkeypatch: pytest.MonkeyPatch) -> N
     assert "The return type of" in check_settings()["belay.E014"].msg
 
 
+@pytest.mark.parametrize("annotation", ["Path", "list[Path]", "Path | None"])
+def test_path_annotation_points_to_the_rule_about_files(
+    monkeypatch: pytest.MonkeyPatch, annotation: str
+) -> None:
+    monkeypatch.setattr(steps, "definitions", [], raising=False)
+    exec(f"@step\ndef download() -> {annotation}: ...", {"step": steps.step, "Path": Path})
+    assert "Sharing a temporary file between steps" in check_settings()["belay.E014"].msg
+
+
 def test_shared_resource_with_different_rate_periods() -> None:
     """Usage is counted per period, so these queues would not share the limit."""
 
