@@ -53,6 +53,9 @@ FILES = {
                 if self.name == "held":
                     request(f"save {self.email}")
 
+        class Tenant(models.Model):
+            pass
+
         class Customer(models.Model):
             tenant_id = models.IntegerField()
             crm_id = models.IntegerField()
@@ -208,7 +211,7 @@ FILES = {
         from imports.models import Upload
         from orders.services import check_out, record_payment
         from reminders.jobs import remind_to_pay
-        from shop.models import Album, Contact, Customer, Order, Product
+        from shop.models import Album, Contact, Customer, Order, Product, Tenant
         from trips.jobs import book_trip
 
         def log_in(get_response):
@@ -288,6 +291,7 @@ class Site:
             RETENTION=dict.fromkeys(["succeeded", "failed", "cancelled"]),
             IDLE_POLL=0.05,
             SWEEP_INTERVAL=0.2,
+            CRON_INTERVAL=0.2,
         )
 
     def __call__(self, expression):

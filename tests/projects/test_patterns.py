@@ -1,6 +1,7 @@
 """The recipes in docs/patterns/ run as written, and survive a worker that is killed in the middle."""
 
 from contextlib import closing
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -292,6 +293,28 @@ def test_tenant_sync_holds_back_every_tenant_after_a_429(site):
     assert site("Customer.objects.count()") == 6
 
 
+def test_nightly_sync_skips_only_tenants_whose_sync_is_unfinished(site):
+    def run_a_night():
+        now = datetime.fromisoformat(site("timezone.now().isoformat()"))
+        night = now.replace(hour=2, minute=0, second=0, microsecond=0) + timedelta(days=1)
+        site.reset()
+        site.advance(seconds=(night - now).total_seconds())
+        slots = "[str(one.job.cron_slot) for one in client.list_jobs(kind='customers.sync_all')]"
+        site.until(lambda: str(night) in site(slots))
+        site.wait_until_idle()
+        return sorted(site.requests())
+
+    def pages(*tenants):
+        return [f"tenant {tenant} page {number}" for tenant in tenants for number in (1, 2, 3)]
+
+    assert run_a_night() == []
+    site("[Tenant.objects.create(pk=pk).pk for pk in (1, 2)]")
+    assert run_a_night() == pages(1, 2)
+    site("Tenant.objects.create(pk=3).pk, sync_tenant.using(run_after='3d').enqueue(2).id")
+    assert run_a_night() == pages(1, 3)
+    assert site("Customer.objects.count()") == 9
+
+
 def test_progress_bar(site):
     def status():
         return site(f"browser(1).get('/albums/jobs/{job}/').json()")
@@ -408,6 +431,15 @@ def test_webhook_is_processed_once(site):
     assert site(f"Order.objects.get(pk={order}).status") == "paid"
 
 
+def test_webhook_accepts_text_that_postgresql_rejects_in_json(site):
+    order = site("Order.objects.create().pk")
+    event = {"id": "evt_3", "type": "payment.succeeded", "order_id": order, "email": "ann@example.com"}
+    event["note"] = "a\0b\ud800"
+    assert site(f"deliver({event})") == 204
+    site.wait_for("ann@example.com: Receipt")
+    assert site("json.loads(apps.get_model('webhooks.Event').objects.get().body)") == event
+
+
 def test_webhook_rejects_an_invalid_event(site):
     payment = {"id": "evt_2", "type": "payment.succeeded", "order_id": 1, "email": "ann@example.com"}
     bodies = [
@@ -417,7 +449,7 @@ def test_webhook_rejects_an_invalid_event(site):
         b'{"id": "evt_2", "type": "ping", "amount": NaN}',
         *({key: payment[key] for key in payment.keys() - {missing}} for missing in payment),
         *(payment | {key: None} for key in payment),
-        *(payment | {"id": value} for value in ("", "x" * 201)),
+        *(payment | {"id": value} for value in ("", "x" * 201, "a\0b", "\ud800")),
     ]
     events = "apps.get_model('webhooks.Event').objects.count()"
     for body in bodies:
