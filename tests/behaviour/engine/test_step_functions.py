@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
@@ -60,6 +61,16 @@ def test_value_has_its_annotated_type_in_every_run(driver):
     driver.deploy(job).finish()
     assert seen == [value, value]
     assert (driver.names[0], driver.row.spent_usd_micros) == ("quote#1", 9_900_000)
+
+
+def test_rows_that_another_sdk_sees(driver):
+    driver.deploy(lambda ctx: [second(1), ctx.step("named", lambda: 2), str(ctx.now())]).finish()
+    rows = {one.name: json.loads(one.value) for one in driver.store.get_steps(driver.id)}
+    numbered = rows.pop("second#1")
+    assert (numbered.keys(), numbered["value"]) == ({"$call", "value"}, 1)
+    assert rows.pop("named") == 2
+    assert rows
+    assert all(name.startswith("$") for name in rows)
 
 
 def test_error_for_an_unstorable_value_names_the_step(driver):
