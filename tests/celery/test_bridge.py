@@ -154,6 +154,29 @@ def test_chord_completes_through_a_killed_worker(project):
     assert sorted(project.notes()) == ["part 0", "part 1", "part 1", "part 2", "part 2", "total"]
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("rerun", "ordinary"), [(None, "failed"), (True, "succeeded")])
+def test_task_that_a_shutdown_interrupts_reruns_only_if_it_may(project, rerun, ordinary):
+    tasks = """
+        def work():
+            note("started")
+            wait_for("resume")
+
+        ordinary = app.task(name="ordinary")(work)
+        late = app.task(name="late", acks_late=True)(work)
+    """
+    create(project, tasks, celery={"RERUN": rerun}, QUEUES={"celery": 2}, SHUTDOWN_GRACE=0.1)
+    call(project, "ordinary.delay(); late.delay()")
+    worker = project.start_worker("--preload")
+    project.until(lambda: len(project.notes()) == 2)
+    worker.terminate()
+    assert worker.wait(90) == 0
+    project.write("resume")
+    project.start_worker("--preload")
+    skip_backoff(project)
+    assert [job[:2] for job in summary(project)] == [("ordinary", ordinary), ("late", "succeeded")]
+
+
 def test_only_acks_late_tasks_rerun_after_a_crash_and_they_keep_their_steps(project):
     tasks = """
         from django_belay import step

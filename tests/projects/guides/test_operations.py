@@ -242,6 +242,14 @@ def test_deploy_allows_for_the_slowest_shutdown():
         assert min(map(int, re.findall(pattern, text))) >= defaults.shutdown_grace_s + margin_s
 
 
+def test_deploy_allows_for_celery_tasks():
+    text = (GUIDES / "deploy.md").read_text()
+    margin_s = int(re.search(r"at least (\d+) seconds longer", text)[1])
+    defaults = conf.read({"CELERY": {"APP": "mysite.celery.app"}})[0]
+    assert f"to {defaults.shutdown_grace_s + margin_s:g}." in text
+    assert find_blocks("migrating.md", "console")[0] == find_blocks("deploy.md", "console")[0]
+
+
 def find_commands(project, name):
     """Return the commands in a YAML file of the project."""
     return [json.loads(text) for text in re.findall(r"command: (\[.*)", (project.path / name).read_text())]
