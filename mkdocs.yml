@@ -12,31 +12,37 @@ nav:
       - tutorial/first-job.md
       - tutorial/replay.md
       - tutorial/approval-and-progress.md
+  - Everyday guides:
+      - how-to/jobs.md
+      - how-to/steps.md
+      - explanation/replay-rules.md
+      - how-to/retries.md
+      - how-to/schedules.md
+      - how-to/testing.md
+      - how-to/deploy.md
+      - how-to/queues.md
+      - how-to/admin.md
+      - how-to/troubleshooting.md
   - Background:
       - explanation/comparison.md
       - explanation/choosing.md
       - explanation/guarantees.md
-  - Writing jobs:
-      - how-to/jobs.md
-      - how-to/retries.md
+  - More about writing jobs:
       - how-to/debounce.md
       - how-to/serial.md
-      - how-to/schedules.md
-      - how-to/testing.md
-      - how-to/steps.md
-      - explanation/replay-rules.md
-      - how-to/concurrency.md
+      - how-to/rate-limits.md
       - how-to/budgets.md
-      - how-to/cancellation.md
       - how-to/signals.md
       - how-to/messages.md
       - how-to/approvals.md
       - how-to/progress.md
+      - how-to/cancellation.md
       - how-to/child-jobs.md
       - how-to/workflows.md
       - how-to/chunks.md
       - how-to/execution.md
       - how-to/async.md
+      - how-to/concurrency.md
       - how-to/middleware.md
       - how-to/encryption.md
   - Recipes:
@@ -50,21 +56,16 @@ nav:
       - patterns/reminder.md
       - patterns/subscription.md
       - patterns/chat.md
-  - Running jobs:
-      - how-to/deploy.md
+  - More about running jobs:
       - how-to/workers.md
       - how-to/changing-code.md
       - how-to/upgrading.md
-      - how-to/queues.md
-      - how-to/rate-limits.md
-      - how-to/admin.md
-      - how-to/history.md
-      - how-to/admin-themes.md
-      - how-to/commands.md
-      - how-to/forks.md
       - how-to/alerts.md
       - how-to/monitoring.md
-      - how-to/troubleshooting.md
+      - how-to/commands.md
+      - how-to/forks.md
+      - how-to/history.md
+      - how-to/admin-themes.md
   - Storage:
       - explanation/postgresql-or-journal.md
       - how-to/postgresql.md

@@ -30,7 +30,7 @@ $ python manage.py belay_jobs retry --state failed --since 2h --dry-run
 ```
 
 Put Django's standard options, such as `--settings`, before the subcommand. [Input formats](input.md) explains how to write
-durations, times, lists and JSON. A command that fails prints a message and exits with a nonzero status.
+durations, times, lists and JSON. A positional argument is described where it first appears. A command that fails exits with a nonzero status.
 """
 
 ERRORS_HEAD = f"""# Exceptions
@@ -138,9 +138,11 @@ def _describe_subcommands(subcommands: list[Usage], common: list[Argument]) -> I
         for one, names in _takers(subcommands).items()
         if one in common or (len(names) > 1 and not one.is_positional)
     }
+    described = set(shared)
     for sub in subcommands:
         yield f"* `{sub.synopsis}`: {sub.description}"
-        yield from (f"    {item}" for item in _items([one for one in sub.arguments if one not in shared]))
+        yield from (f"    {item}" for item in _items([one for one in sub.arguments if one not in described]))
+        described.update(sub.arguments)
     yield ""
     groups: dict[str, list[Argument]] = {}
     for argument, names in shared.items():

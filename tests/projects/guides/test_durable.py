@@ -495,7 +495,7 @@ def test_child_jobs(guide):
 
     guide.execute("handle = delegate.enqueue()")
     guide.wait_for_state("awaiting")
-    guide.run_next()
+    guide.execute("handle.cancel('No longer needed.', tree=True)")
     family = "SELECT state FROM belay_jobs WHERE %s IN (id, parent_id)"
     assert guide.project.sql(family, guide("handle.id")) == [("cancelled",)] * 2
 

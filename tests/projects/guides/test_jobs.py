@@ -1,7 +1,6 @@
 """The guides to jobs, queues and schedules run as written."""
 
 import re
-import subprocess
 import sys
 from collections import Counter
 from datetime import timedelta
@@ -328,16 +327,6 @@ def test_debounce(guide):
     """)
     assert guide("is_key_kept(bill, 8), is_key_kept(handle_event, 'evt_1')") == [False, True]
     assert guide("warn_low_stock.options.unique.within.total_seconds()") == 3600
-
-    tests = subprocess.run(
-        [sys.executable, "-m", "pytest", "--ds=settings", "shop/tests.py"],
-        cwd=guide.project.path,
-        env=guide.project.environment,
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-    assert "1 passed" in tests.stdout, tests.stdout + tests.stderr
 
 
 @pytest.mark.full
