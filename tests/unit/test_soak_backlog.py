@@ -51,6 +51,12 @@ def test_extra_request_is_detected(seen, at, check):
     assert find_failures(seen) == [check]
 
 
+def test_bursts_do_not_count_for_more_than_the_allowance(seen):
+    seen.options = replace(seen.options, rate=4, period=4)
+    seen.requests = [Request(at, 0, 0, 200) for at in (0, 4, 8) for _ in range(4)]
+    assert (seen.get_use((0, 10)), seen.get_use((1, 7)), seen.get_use((10, 14))) == (1, 1, 0.5)
+
+
 def test_raised_limit_must_be_used(seen):
     seen.requests = [replace(one, at=2 * one.at - 30) if one.at > 30 else one for one in seen.requests]
     assert find_failures(seen) == ["allowance"]

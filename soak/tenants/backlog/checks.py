@@ -74,14 +74,20 @@ class Observations:
         return dict(zip(names, (*before, *after), strict=True))
 
     def get_use(self, *periods: Period) -> float:
-        """Return the share of the workers' allowance that the API served."""
+        """Return the share of the workers' allowance that the API served.
+
+        A request uses its unit for a period, so only that part of it counts. Requests come in bursts, and counting
+        whole ones would credit a span of two and a half periods with three bursts.
+        """
         options = self.options
         times = [request.at for request in self.requests if request.status == 200]
-        used = sum(start <= at < end for at in times for start, end in periods)
+        used_s = sum(
+            max(min(at + options.period, end) - max(at, start), 0) for at in times for start, end in periods
+        )
         seconds = sum(
             (end - start) * (RAISE_FACTOR if start >= self.deployment[1] else 1) for start, end in periods
         )
-        return used * options.period / (options.rate * seconds) if seconds > 0 else 0
+        return used_s / (options.rate * seconds) if seconds > 0 else 0
 
     def list_waits(self, role: Role) -> list[tuple[float, Call]]:
         """Return each job's time until its first request, apart from the pause."""
