@@ -42,7 +42,7 @@ def check_options(rate: object, key: RateKey, signature: Signature, *, where: st
         )
 
 
-def get_rate(step: StepDefinition, rates: Mapping[str, Quotas]) -> Quotas:
+def get_step_quotas(step: StepDefinition, rates: Mapping[str, Quotas]) -> Quotas:
     """Return a step's entry in ``RATES``. Raise ``ConfigurationError`` if it is missing or does not match."""
     assert step.rate is not None
     quotas, subject = rates.get(step.rate), f"Step {step.name!r} has rate={step.rate!r}"
@@ -62,7 +62,7 @@ def get_limit(
 ) -> StepLimit:
     """Return the limit that applies to a call."""
     assert step.rate is not None
-    quotas = get_rate(step, rates)
+    quotas = get_step_quotas(step, rates)
     key = _get_key(step, signature, arguments) if quotas[0].per_key else ""
     return StepLimit.from_rates(step.rate, quotas, hash_key(key))
 

@@ -23,7 +23,7 @@ from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._compat.django import is_test_run
 from django_belay._platform import IS_FOR_PRODUCTION
-from django_belay._rate_options import get_rate
+from django_belay._rate_options import get_step_quotas
 from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
@@ -292,7 +292,7 @@ def _check_steps(config: conf.Settings) -> Iterator[checks.CheckMessage]:
             yield checks.Error(str(error), hint="Annotate the step with a supported type.", id="belay.E014")
         try:
             if definition.rate is not None:
-                get_rate(definition, config.rates)
+                get_step_quotas(definition, config.rates)
         except ConfigurationError as error:
             yield checks.Error(
                 str(error), hint="The step cannot run until this is corrected.", id="belay.E024"

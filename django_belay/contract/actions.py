@@ -51,13 +51,18 @@ class Columns(NamedTuple):
 
     Setting ``state`` keeps the wait of an awaiting job, and clears any other job's wait, which has timed out.
     Setting the ``ready_at`` of an awaiting job also stores ``reserved.FORCED_TIMEOUT``, and setting that of a job
-    that has retried a step stores ``reserved.RESCHEDULED``.
+    that has retried a step stores ``reserved.RESCHEDULED``. A move makes a job due if it is parked in the line for
+    a step's rate limit (``records.step_lines``).
     """
 
     state: State | None = None
     ready_at: datetime | None = None
     queue: str | None = None
     priority: int | None = None
+
+    @property
+    def is_move(self) -> bool:
+        return self.queue is not None or self.priority is not None
 
     def should_notify(self, state: State, now: datetime) -> bool:
         """Return whether workers may be able to claim a job that is in ``state`` after the update."""

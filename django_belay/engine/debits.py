@@ -6,23 +6,24 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 
 from django_belay.contract.admission import MAX_COUNT, Limits, Rate, window_start
 from django_belay.contract.names import resource_bucket
 from django_belay.engine.outage import retry_during_outage
+from django_belay.engine.recount import Recount, is_late_start
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Snooze, StorageError, Unavailable
-from django_belay.records.slices import Slices, get_margin
+from django_belay.records.slices import Slices
 
 
 def is_late(run: Run, services: Services) -> bool:
     """Return whether a run that starts now would outlast the margin of its queue's strict rate limit."""
     rate = services.queues.get_limits(run.job.queue).rate
-    return rate is not None and rate.strict and services.clock.now() - run.charged_at > get_margin(rate) / 2
+    return rate is not None and rate.strict and is_late_start(run.charged_at, [rate], services.clock.now())
 
 
 def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[[], None]]:
@@ -34,36 +35,32 @@ def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[
     """
     snooze = Snooze(min(run.job.ready_at or run.claimed_at for run in runs))
 
-    def write(changes: _Changes, expires_at: datetime) -> None:
+    def write(recount: Recount) -> None:
         try:
             now = services.clock.now()
-            debits = changes.to_list()
-            if debits and now < expires_at:
+            debits = recount.list_debits()
+            if debits and now < recount.expires_at:
                 services.storage.debit_counters(debits, now=now)
         except StorageError as error:
             raise snooze from error
-        if services.clock.now() >= expires_at:
+        if services.clock.now() >= recount.expires_at:
             raise snooze
 
-    lead = timedelta(0)  # How far ahead of the present to count the runs.
+    recount = None
     while True:
         late = [run for run in runs if is_late(run, services)]
         if not late:
             return
         queue = late[0].job.queue
-        now = services.clock.now()
         limits = services.queues.get_limits(queue)
         rate = limits.rate
         if rate is None:  # The limit has just been removed.
             return
-        expires_at = min(run.charged_at for run in late) + timedelta(seconds=rate.period_s)
-        changes = _Changes(queue, limits, rate)
+        recount, changes = Recount([rate], services.clock.now(), recount), _Changes(queue, limits, rate)
         for run in late:
-            changes.add(run, -rate.estimate, at=run.charged_at)
-            run.charged_at = now + lead
-            changes.add(run, rate.estimate, at=run.charged_at)
-        yield partial(write, changes, expires_at)
-        lead = 2 * (services.clock.now() - now)  # If the write made them late again, allow for the next one.
+            recount.move(rate.estimate, run.charged_at, partial(changes.list_counters, run))
+            run.charged_at = recount.counted_at
+        yield partial(write, recount)
 
 
 def charge_retry(run: Run, services: Services) -> bool:
@@ -79,7 +76,7 @@ def charge_retry(run: Run, services: Services) -> bool:
                 run.job.queue, rate, limits.get_rate_key(run.job), now=now
             ):
                 break
-            if not rate.strict or services.clock.now() - now <= get_margin(rate) / 2:
+            if not rate.strict or not is_late_start(now, [rate], services.clock.now()):
                 return True
     return False
 
@@ -91,8 +88,11 @@ class _Changes:
         self.queue, self.rate, self._limits = queue, rate, limits
         self._amounts: Counter[tuple[str, int]] = Counter()
 
+    def list_counters(self, run: Run, at: datetime) -> list[tuple[str, int]]:
+        return Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(run.job))
+
     def add(self, run: Run, amount: int, *, at: datetime) -> None:
-        for counter in Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(run.job)):
+        for counter in self.list_counters(run, at):
             self._amounts[counter] += amount
 
     def to_list(self) -> list[tuple[str, int, int]]:

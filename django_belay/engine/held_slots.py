@@ -30,7 +30,7 @@ class Hold(NamedTuple):
 
     Attributes:
         can_park: If false, the slot counts as held, but the run keeps it.
-        served: The number of calls that the awaited rate limit has admitted in the job's current turn.
+        served: The number of calls that the awaited rate limit has admitted since the job last parked.
         since: When the step began to wait, which may have been in an earlier run.
     """
 

@@ -262,7 +262,7 @@ class StatusSummary:
             yield _("The job had attempts left, but this error was final.")
         elif throttled and self.job.attempt >= self.job.max_attempts:
             text = _(
-                "Throttling used {count} of the job's {limit} attempts: RetryAfter counts toward max_attempts."
+                "{count} of the job's {limit} attempts ended with RetryAfter, which counts toward max_attempts."
             )
             yield self.style.format(text, count=throttled, limit=self.job.max_attempts)
         if self.job.is_dismissed:

@@ -372,9 +372,7 @@ def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
     for usage in metrics.step_rates:
         period = timedelta(seconds=min(rate.period_s for rate in usage.used))
         if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
-            text = _(
-                "Rate limit %(name)s needs %(duration)s for the jobs that wait for it (%(count)s affected)."
-            )
+            text = _("Rate limit %(name)s has a backlog of %(duration)s (waiting jobs: %(count)s).")
             values = {"duration": format_duration(usage.backlog), "count": format_number(usage.waiting)}
             yield Problem(
                 f"rate-backlog:{usage.name}", "warning", text % {"name": _name(usage.name), **values}
@@ -390,8 +388,8 @@ def _rate_pauses(metrics: Metrics) -> Iterator[Problem]:
             )
             if usage.per_key:
                 text = _(
-                    "RetryAfter has paused keys of rate limit %(name)s for up to %(duration)s (%(count)s affected). "
-                    "To lift the pause, run: %(command)s"
+                    "RetryAfter has paused keys of rate limit %(name)s for up to %(duration)s "
+                    "(paused keys: %(count)s). To lift the pause, run: %(command)s"
                 )
             message = text % {
                 "name": _name(usage.name),

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from typing import Any, Final
 
-from django.db.models import BigIntegerField, Count, Exists, Max, OuterRef, Sum
+from django.db.models import BigIntegerField, Count, Exists, Func, Max, OuterRef, QuerySet, Sum
+from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Substr
 
 from django_belay import conf
 from django_belay.contract.admission import Rate
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
-from django_belay.records.slices import from_ms, to_ms
-from django_belay.records.step_limits import StepLimit, get_ticket_expiry_ms
-from django_belay.records.step_lines import KEY_END, SINCE_END, get_scope
+from django_belay.records.reserved import BOOKING_SCOPE, LINE_SCOPE
+from django_belay.records.slices import from_ms, hash_key, to_ms
+from django_belay.records.step_limits import StepLimit, get_first_ticket_key
+from django_belay.records.step_lines import KEY_END, SINCE_END, get_key_prefix, get_scope
+
+#: The number of keys whose bookings are read.
+MAX_BOOKINGS: Final = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,7 +31,7 @@ class RateUsage:
     Attributes:
         used: For each quota, the calls in its last period. For a limit per key, those of the busiest key.
         waiting: The jobs that wait for the limit, in place or parked.
-        backlog: The time that the limit needs to serve one call of each parked job, for the key with the most.
+        backlog: The time until the limit has served one call of each parked job, for the key that needs longest.
         paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
         paused_until: When the last of those pauses ends.
     """
@@ -42,9 +48,34 @@ class RateUsage:
         return any(rate.per_key for rate in self.used)
 
 
+class _UnixMs(Func):
+    template = "floor(extract(epoch FROM %(expressions)s) * 1000)"
+    output_field = BigIntegerField()
+
+    def as_sqlite(self, compiler: Any, connection: Any, **extra: Any) -> Any:
+        template = "round((julianday(%(expressions)s) - 2440587.5) * 86400000)"
+        return self.as_sql(compiler, connection, template=template, **extra)
+
+
 def read_usage(now: datetime) -> list[RateUsage]:
-    """Return the state of each limit, ordered by name."""
-    return [_read_limit(name, rates, now) for name, rates in sorted(conf.get().rates.items())]
+    """Return the state of each limit, ordered by name. One that has left ``RATES`` is listed while it has a line."""
+    rates = conf.get().rates
+    limits = {**_find_removed(list(rates)), **rates}
+    return [_read_limit(name, quotas, now) for name, quotas in sorted(limits.items())]
+
+
+def _get_signals(scope: str) -> QuerySet[Signal]:
+    return Signal.objects.using(stored_jobs().db).filter(scope=scope).order_by()
+
+
+def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Rate]]:
+    lines = _get_signals(LINE_SCOPE).exclude(payload__name__in=names)
+    removed: dict[str, Sequence[Rate]] = {}
+    for line in lines.values_list("payload", flat=True):
+        limit = StepLimit.from_signature(line["name"], line["signature"], line["key_hash"])
+        per_key = limit.key_hash != hash_key("")
+        removed[limit.name] = [replace(quota.rate, per_key=per_key) for quota in limit.quotas]
+    return removed
 
 
 def _count_used(quota: StepLimit, now: datetime) -> int:
@@ -59,18 +90,22 @@ def _count_used(quota: StepLimit, now: datetime) -> int:
 def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
     limit = StepLimit.from_rates(name, rates, "")
     rows = RateWindow.objects.using(stored_jobs().db)
-    tickets = rows.filter(bucket__startswith=limit.ticket_bucket).values_list("window_start", "count")
-    pauses = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now))
-    pause = pauses.aggregate(keys=Count("bucket", distinct=True), until=Max("window_start"))
-    parked = _count_parked(name, now)
+    tickets = rows.filter(bucket__startswith=limit.ticket_bucket, window_start__gte=get_first_ticket_key(now))
+    paused = rows.filter(bucket__startswith=limit.pause_bucket, window_start__gt=to_ms(now)).order_by()
+    pauses = {
+        get_key_prefix(bucket.rpartition(":")[2]): from_ms(until)
+        for bucket, until in paused.values_list("bucket").annotate(Max("window_start"))
+    }
+    parked = _count_parked(name)
     used = {rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates}
+    ends = [pauses.get(key, now) + _estimate_backlog(used, count) for key, count in parked.items()]
     return RateUsage(
         name=name,
         used=used,
-        waiting=sum(get_ticket_expiry_ms(*ticket) > to_ms(now) for ticket in tickets) + sum(parked),
-        backlog=_estimate_backlog(used, max(parked, default=0)),
-        paused_keys=pause["keys"],
-        paused_until=pause["until"] and from_ms(pause["until"]),
+        waiting=tickets.count() + sum(parked.values()),
+        backlog=max([now, *ends, *_read_bookings(limit, now)]) - now,
+        paused_keys=len(pauses),
+        paused_until=max(pauses.values(), default=None),
     )
 
 
@@ -80,13 +115,23 @@ def _estimate_backlog(used: Mapping[Rate, int], calls: int) -> timedelta:
     return timedelta(seconds=calls * max(paces, default=0))
 
 
-def _count_parked(name: str, now: datetime) -> list[int]:
-    """Return the number of jobs in the line of each key. The waiters of cancelled or frozen jobs don't count."""
-    jobs = stored_jobs()
-    parked = jobs.filter(pk=OuterRef("job"), state__in=("ready", "awaiting"), ready_at__gt=now)
-    waiters = Signal.objects.using(jobs.db).filter(scope=get_scope(name))
-    waiting = waiters.annotate(job=Cast(Substr("name", SINCE_END + 1), BigIntegerField())).filter(
-        Exists(parked)
+def _count_parked(name: str) -> dict[str, int]:
+    """Return the number of waiters of each key that are parked (``step_lines.is_same_time()``) and not frozen."""
+    jobs = stored_jobs().filter(pk=OuterRef("job"), state__in=("ready", "awaiting"))
+    until = Cast(OuterRef("until"), BigIntegerField())
+    parked = jobs.alias(change=_UnixMs("ready_at") - until).filter(change__range=(-1, 1))
+    waiters = _get_signals(get_scope(name)).annotate(
+        job=Cast(Substr("name", SINCE_END + 1), BigIntegerField()),
+        until=KT("payload__until"),
     )
-    by_key = waiting.values(key=Substr("name", 1, KEY_END)).annotate(jobs=Count("job", distinct=True))
-    return list(by_key.order_by().values_list("jobs", flat=True))
+    by_key = waiters.filter(Exists(parked)).values(key=Substr("name", 1, KEY_END))
+    return dict(by_key.annotate(jobs=Count("job", distinct=True)).values_list("key", "jobs"))
+
+
+def _read_bookings(limit: StepLimit, now: datetime) -> list[datetime]:
+    """Return the last time that a worker of 1.2 booked for each key, unless that job has finished."""
+    signals = _get_signals(BOOKING_SCOPE).filter(name__startswith=limit.identity)
+    payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
+    ends = {one["job"]: from_ms(one["until"]) for one in payloads if one["until"] > to_ms(now)}
+    unfinished = stored_jobs().filter(pk__in=ends, finished_at=None).values_list("pk", flat=True)
+    return [ends[job_id] for job_id in unfinished]

@@ -125,7 +125,7 @@ THROTTLED = _step(
 )
 FREE_RETRY = _step(
     "$free_retry<suffix>",
-    "A `RetryAfter` has snoozed the job. The second has the suffix `:2`.",
+    "A `RetryAfter` has snoozed the job. Later ones are numbered `:2`, `:3` and so on.",
     _HIDDEN,
     _NOT_FORKED,
 )
@@ -155,6 +155,9 @@ STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
 ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)
 LOG_SIGNAL = _signal("$log", "The tail of the job's log.", _HIDDEN, kept=Lifetime.JOB)
+IN_LINE = _signal(
+    "$in_line", "The time that a rate limit's line last gave the job.", _HIDDEN, kept=Lifetime.JOB
+)
 MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
 
 # The scopes in which the signals table holds other data.
@@ -183,9 +186,9 @@ WAITER_SCOPE = _scope(
     "$throttled:<limit>", "The place of a parked job in the line for a step's rate limit.", kept=Lifetime.LINE
 )
 LINE_SCOPE = _scope(
-    "$rate_line", "Whose turn is next in a rate limit's line, and when to wake jobs.", kept=Lifetime.LINE
+    "$rate_line", "The state of a rate limit's line: who is next, and when to wake jobs.", kept=Lifetime.LINE
 )
-BOOKING_SCOPE = _scope("$booking", "The last turn that a worker of 1.2 booked under a step's rate limit.")
+BOOKING_SCOPE = _scope("$booking", "The last time that a worker of 1.2 booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
 

@@ -6,7 +6,8 @@ Each limit has three kinds of records, and a limit per key has them for each key
   with several *quotas* has slices for each period, and a call is added to all of them or to none.
 - A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
 - A *ticket* gives a waiting caller its place. A call may start only if that leaves a unit for each earlier ticket.
-  The ticket's number is its ``window_start``, and ``count`` is the number of seconds after which it expires.
+  A ticket's number is a time in microseconds. Its ``count`` is the number of seconds after that time at which it
+  expires, and its *key*, the ``window_start``, is the time at which it does. A reader can therefore skip old rows.
 
 A job that parks gives up its ticket for a place in the limit's line (``records.step_lines``).
 
@@ -18,7 +19,7 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
@@ -50,14 +51,16 @@ class StepLimit:
         )
 
     @classmethod
-    def from_quota(cls, name: str, quota: str, key_hash: str) -> StepLimit:
-        """Return the limit that has this ``quota``."""
-        pairs = (part.split("/") for part in quota.split(","))
+    def from_signature(cls, name: str, signature: str, key_hash: str) -> StepLimit:
+        """Return the limit that has this ``signature``."""
+        pairs = (part.split("/") for part in signature.split(","))
         return cls.from_rates(name, [Rate(allowed=int(a), period_s=int(p)) for a, p in pairs], key_hash)
 
     @property
     def quotas(self) -> list[StepLimit]:
         """A limit for each quota, starting with the slowest. They share their tickets and pauses."""
+        if not self.others:
+            return [self]
         pairs = ((self.allowed, self.period_s), *self.others)
         return [replace(self, allowed=allowed, period_s=period_s, others=()) for allowed, period_s in pairs]
 
@@ -66,26 +69,22 @@ class StepLimit:
         return f"{json.dumps(self.name)}:{self.key_hash}"
 
     @property
-    def quota(self) -> str:
+    def signature(self) -> str:
         """A text that changes with any of the quotas."""
         return ",".join(f"{quota.allowed}/{quota.period_s}" for quota in self.quotas)
 
     @property
     def pause_bucket(self) -> str:
-        return PAUSE + self.identity
+        return get_pause_prefix(self.name) + self.key_hash
 
     @property
     def ticket_bucket(self) -> str:
-        return TICKET + self.identity
+        """It differs from that of 1.2, whose rows have the number as their key."""
+        return f"{TICKET}2:{self.identity}"
 
     @property
     def rate(self) -> Rate:
         return Rate(allowed=self.allowed, period_s=self.period_s, resource=f"step:{self.name}", strict=True)
-
-    @property
-    def max_start_delay(self) -> timedelta:
-        """How long after taking a unit the step may start. The rest of the margin is left for its request."""
-        return min(get_margin(quota.rate) for quota in self.quotas) / 2
 
     @property
     def cycle(self) -> timedelta:
@@ -108,7 +107,7 @@ class StepLimit:
         """Return the ``bucket`` and the first and last ``window_start`` of the rows that ``read_refusal()`` needs."""
         slices = [(quota.get_slice(now)[0], *quota.get_slice_range(now)) for quota in self.quotas]
         return [
-            (self.ticket_bucket, 0, sys.maxsize),
+            (self.ticket_bucket, get_first_ticket_key(now), sys.maxsize),
             (self.pause_bucket, to_ms(now) + 1, sys.maxsize),
             *slices,
         ]
@@ -119,74 +118,65 @@ class Refusal:
     """The state of a limit that has no unit for a caller. Times are Unix times in milliseconds.
 
     Attributes:
-        slices: When each slice stops counting, and its units, in that order of time.
+        slices: When each slice of the slowest quota stops counting, and its units, in that order of time.
         ahead: The number of earlier tickets.
         paused_until: The end of the pause, or 0.
+        others: The slices of any further quotas.
     """
 
     slices: list[tuple[int, int]]
     ahead: int
     paused_until: int
+    others: tuple[list[tuple[int, int]], ...] = ()
 
     def without_tickets(self) -> Refusal:
         return replace(self, ahead=0)
 
-    def count_room(self, limit: StepLimit) -> int:
-        """Return how many calls could start now, after one for each earlier ticket."""
-        free = limit.allowed - sum(count for _, count in self.slices) - self.ahead
-        return 0 if self.paused_until else max(free, 0)
+    def has_room(self, limit: StepLimit) -> bool:
+        """Return whether a call could start now, after one for each earlier ticket."""
+        return not self.paused_until and all(
+            sum(count for _, count in slices) + self.ahead < quota.allowed
+            for quota, slices in self._pair(limit)
+        )
 
     def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
         """Return when the limit will have room for ``units`` calls, after one for each earlier ticket."""
-        cycles, position = divmod(self.ahead + units - 1, limit.allowed)
-        free = limit.allowed - sum(count for _, count in self.slices)
-        free_at = 0
-        for expires_at, count in self.slices:
-            if free > position:
-                break
-            free += count
-            free_at = expires_at
-        return max(now, from_ms(max(free_at, self.paused_until))) + cycles * limit.cycle
+        times = []
+        for quota, slices in self._pair(limit):
+            cycles, position = divmod(self.ahead + units - 1, quota.allowed)
+            free = quota.allowed - sum(count for _, count in slices)
+            free_at = 0
+            for expires_at, count in slices:
+                if free > position:
+                    break
+                free += count
+                free_at = expires_at
+            times.append(max(now, from_ms(max(free_at, self.paused_until))) + cycles * quota.cycle)
+        return max(times)
+
+    def _pair(self, limit: StepLimit) -> Iterator[tuple[StepLimit, list[tuple[int, int]]]]:
+        return zip(limit.quotas, (self.slices, *self.others), strict=True)
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
-class JointRefusal(Refusal):
-    """The state of a limit with several quotas. ``parts`` has that of each, in the order of ``limit.quotas``."""
-
-    parts: Sequence[Refusal]
-
-    def without_tickets(self) -> Refusal:
-        return replace(self, ahead=0, parts=[part.without_tickets() for part in self.parts])
-
-    def count_room(self, limit: StepLimit) -> int:
-        return min(part.count_room(quota) for part, quota in zip(self.parts, limit.quotas, strict=True))
-
-    def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
-        return max(
-            part.find_room(quota, units, now) for part, quota in zip(self.parts, limit.quotas, strict=True)
-        )
+def get_pause_prefix(name: str) -> str:
+    return f"{PAUSE}{json.dumps(name)}:"
 
 
-def join_refusals(parts: Sequence[Refusal]) -> Refusal | None:
-    """Return the state of a limit, given that of each quota, or ``None`` if none is given."""
-    if len(parts) <= 1:
-        return parts[0] if parts else None
-    return JointRefusal(
-        slices=parts[0].slices, ahead=parts[0].ahead, paused_until=parts[0].paused_until, parts=parts
-    )
-
-
-def read_refusal(limit: StepLimit, read: ReadCounts, ticket: int, now: datetime) -> Refusal:
+def read_refusal(
+    limit: StepLimit, read: ReadCounts, ticket: int, now: datetime, replaces: int = 0
+) -> Refusal:
     """Return the state that the holder of a ticket finds, whether or not there is room."""
-    now_ms, parts = to_ms(now), []
-    tickets = read(limit.ticket_bucket, 0, ticket - 1)
-    ahead = sum(get_ticket_expiry_ms(*earlier) > now_ms for earlier in tickets.items())
-    paused_until = max(read(limit.pause_bucket, now_ms + 1, sys.maxsize), default=0)
-    for quota in limit.quotas:
-        counts = read(quota.get_slice(now)[0], *quota.get_slice_range(now))
-        slices = sorted((expires_at, count) for expires_at, count in counts.items() if count > 0)
-        parts.append(Refusal(slices=slices, ahead=ahead, paused_until=paused_until))
-    return join_refusals(parts) or parts[0]
+    ahead = sum(other < ticket and other != replaces for other in read_tickets(limit, read, now).values())
+    paused_until = max(read(limit.pause_bucket, to_ms(now) + 1, sys.maxsize), default=0)
+    counts = (read(quota.get_slice(now)[0], *quota.get_slice_range(now)) for quota in limit.quotas)
+    slices, *others = (sorted((end, count) for end, count in one.items() if count > 0) for one in counts)
+    return Refusal(slices=slices, ahead=ahead, paused_until=paused_until, others=tuple(others))
+
+
+def read_tickets(limit: StepLimit, read: ReadCounts, now: datetime) -> dict[int, int]:
+    """Return the numbers of the tickets that have not expired, by their keys."""
+    rows = read(limit.ticket_bucket, get_first_ticket_key(now), sys.maxsize)
+    return {key: key - lifetime_s * 1_000_000 for key, lifetime_s in rows.items()}
 
 
 def make_ticket(job_id: int, now: datetime) -> int:
@@ -202,5 +192,14 @@ def get_ticket_lifetime_s(ticket: int, expires_at: datetime) -> int:
     return math.ceil((expires_at - get_ticket_time(ticket)).total_seconds())
 
 
-def get_ticket_expiry_ms(ticket: int, lifetime_s: int) -> int:
-    return ticket // 1000 + lifetime_s * 1000
+def get_ticket_key(ticket: int, lifetime_s: int) -> int:
+    return ticket + lifetime_s * 1_000_000
+
+
+def get_first_ticket_key(now: datetime) -> int:
+    """Return the lowest key that a ticket can have if it has not expired."""
+    return (to_ms(now) + 1) * 1000
+
+
+def get_ticket_expiry_ms(key: int) -> int:
+    return key // 1000

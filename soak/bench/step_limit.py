@@ -77,9 +77,9 @@ def extend_line(numbers: range, tenants: int) -> None:
     inputs = [{"tenant": number % tenants, "number": number} for number in numbers]
     jobs = [NewJob(kind=limited.kind, queue="bench", input=one, ready_at=until) for one in inputs]
     for one, inserted in zip(inputs, storage.insert_jobs(jobs, now=now), strict=True):
-        lane = step_lines.get_lane(limit.key_hash, "bench", 0, str(one["tenant"]))
+        group = step_lines.get_group(limit.key_hash, "bench", 0, str(one["tenant"]))
         name, waiter = (
-            step_lines.get_waiter_name(lane, now, inserted.job_id),
+            step_lines.get_waiter_name(group, now, inserted.job_id),
             step_lines.build_waiter(until, None, 1),
         )
         storage.join_step_line(limit, name, waiter, ticket=0, now=now)

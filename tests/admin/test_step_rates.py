@@ -11,12 +11,14 @@ from django.contrib.admin.utils import quote
 from django.urls import reverse
 from prometheus_client import CollectorRegistry
 
-from django_belay.contract.actions import Cancel
+from django_belay.contract.actions import Cancel, Freeze, Reschedule
 from django_belay.contract.job import NewJob
 from django_belay.contrib.prometheus import BelayCollector
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
+from django_belay.problems.step_rates import read_usage
 from django_belay.records import step_lines
+from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 from django_belay.testing import override_belay
@@ -30,11 +32,11 @@ OVERVIEW = reverse("admin:belay_overview")
 
 
 def park(limit, count, now, ticket=0):
-    until, lane = now + timedelta(days=1), step_lines.get_lane(limit.key_hash, "default", 0, "")
+    until, group = now + timedelta(days=1), step_lines.get_group(limit.key_hash, "default", 0, "")
     jobs = [NewJob(kind="shop.send", ready_at=until)] * count
     ids = [one.job_id for one in storage().insert_jobs(jobs, now=now)]
     for job_id in ids:
-        name, waiter = step_lines.get_waiter_name(lane, now, job_id), step_lines.build_waiter(until, None, 1)
+        name, waiter = step_lines.get_waiter_name(group, now, job_id), step_lines.build_waiter(until, None, 1)
         storage().join_step_line(limit, name, waiter, ticket=ticket, now=now)
     return ids
 
@@ -45,13 +47,13 @@ def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
     ids = park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 3, now)
     wait_for_index(5)
     with override_belay(RATES={"mail": "1/h"}):
-        text = "Rate limit mail needs 3 h for the jobs that wait for it (3 affected)."
+        text = "Rate limit mail has a backlog of 3 h (waiting jobs: 3)."
         assert f"Warning: {text}" in command("belay_stats")
         assert text in page_text(viewer.get(OVERVIEW))
         assert registry.get_sample_value("belay_rate_backlog_seconds", {"rate": "mail"}) == 3 * 3600
         storage().control(Cancel(), ids[1:], now=now)
         wait_for_index(5)
-        assert "Rate limit mail needs" not in command("belay_stats")
+        assert "Rate limit mail has" not in command("belay_stats")
         assert registry.get_sample_value("belay_rate_waiting_jobs", {"rate": "mail"}) == 1
 
 
@@ -95,6 +97,31 @@ def test_long_pause_is_a_warning_until_an_operator_lifts_it(viewer, belay_clock,
     assert "is not in BELAY" in page_text(operator.post(url, {"sure": "1"}, follow=True))
 
 
+@pytest.mark.parametrize("rates", [{"mail": "1/h"}, {}], ids=["declared", "removed"])
+def test_only_parked_jobs_count_even_if_their_limit_was_removed(belay_clock, rates):
+    now = belay_clock.now()
+    ids = park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 4, now)
+    storage().control(Reschedule(ready_at=now + timedelta(days=2)), ids[:1], now=now)
+    storage().control(Freeze(), ids[1:2], now=now)
+    wait_for_index(5)
+    with override_belay(RATES=rates):
+        [usage] = read_usage(now)
+        assert "is not paused" in command("belay_rate", "lift", "mail")
+    assert (usage.name, usage.waiting, usage.backlog, usage.per_key) == ("mail", 2, timedelta(hours=2), False)
+
+
+def test_backlog_includes_the_times_that_an_earlier_release_booked(belay_clock):
+    now = belay_clock.now().replace(microsecond=0)
+    [job] = storage().insert_jobs([NewJob(kind="shop.send", ready_at=now + timedelta(hours=4))], now=now)
+    booking = {"job": job.job_id, "until": to_ms(now + timedelta(hours=5))}
+    storage().put_signal(BOOKING_SCOPE, f'"mail":{hash_key("")}:1/3600', booking, now=now)
+    with override_belay(RATES={"mail": "1/h"}):
+        for hours in 5, 0:
+            wait_for_index(5)
+            assert [usage.backlog for usage in read_usage(now)] == [timedelta(hours=hours)]
+            storage().control(Cancel(), [job.job_id], now=now)
+
+
 def test_nothing_is_shown_without_rates(viewer):
     assert "Rate limits of steps" not in page_text(viewer.get(OVERVIEW)) + command("belay_stats")
     assert "rates" not in json.loads(command("belay_stats", "--format=json"))
@@ -111,8 +138,8 @@ def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
     with override_belay(RATES={"crm": "10/s", "shop": {"allowed": 2, "period": 60, "per_key": True}}):
         text = page_text(viewer.get(OVERVIEW))
         assert "crm 0 of 10 per 1 s 0 - -" in text
-        assert "shop paused keys: 1 Busiest key: 2 of 2 per 60 s 21 9 min in 5 min" in text
-        assert "shop 2 2 60 true 21 540 " in command("belay_stats")
+        assert "shop paused keys: 1 Busiest key: 2 of 2 per 60 s 21 14 min in 5 min" in text
+        assert "shop 2 2 60 true 21 8" in command("belay_stats")
         _, shop = json.loads(command("belay_stats", "--format=json"))["rates"]
     assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 21, 1)
     assert shop["paused_until"] < shop["booked_until"]

@@ -39,7 +39,7 @@ RATE_ACTIONS: Final = (
 def get_rate_rows(
     metrics: Metrics, render_buttons: Callable[[str, Sequence[str]], str]
 ) -> Iterator[tuple[str, dict[str, str]]]:
-    """Yield a row of ``table.html`` for each limit in ``RATES``."""
+    """Yield a row of ``table.html`` for each limit."""
     now = metrics.now
     for usage in metrics.step_rates:
         buttons = render_buttons(usage.name, ["lift"]) if usage.paused_keys else ""
@@ -47,7 +47,7 @@ def get_rate_rows(
             _("Calls"): format_html_join(
                 "", "<div>{}</div> ", ([_render_calls(*one)] for one in usage.used.items())
             ),
-            _("Waiting callers"): format_number(usage.waiting),
+            _("Waiting jobs"): format_number(usage.waiting),
             _("Backlog"): format_duration(usage.backlog) if usage.backlog else "-",
             _("Pause ends"): format_html("{}{}", _render_time(usage.paused_until, now), buttons),
         }

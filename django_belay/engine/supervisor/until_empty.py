@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from django_belay.engine.services import Services
+from django_belay.engine.supervisor.waker import has_waiters
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
-from django_belay.records import step_lines
 from django_belay.records.reserved import BOOKING_SCOPE, RETRYING_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.storage.base import JobFilter
@@ -87,10 +87,9 @@ def _has_parked_work(services: Services, queues: Sequence[str]) -> bool:
     ids += [
         one.payload["job"] for one in storage.list_signals(BOOKING_SCOPE) if one.payload["until"] > now_ms
     ]
-    for name in {name for name, _, _ in storage.list_step_lines({}, due_at=None)}:
-        ids += [step_lines.get_job_id(one.name) for one in storage.list_signals(step_lines.get_scope(name))]
     filters = (JobFilter(ids=ids, states=["ready"], queue=queue) for queue in queues)
-    return bool(ids) and any(storage.list_jobs(one, limit=1) for one in filters)
+    is_parked = bool(ids) and any(storage.list_jobs(one, limit=1) for one in filters)
+    return is_parked or has_waiters(services, queues)
 
 
 def _read_leftovers(services: Services) -> Leftovers | None:
@@ -106,8 +105,8 @@ def _read_leftovers(services: Services) -> Leftovers | None:
     scheduled = [stats.queue for stats in unpaused if stats.scheduled]
     if scheduled and (storage.has_retry_ahead(scheduled, now=now) or _has_parked_work(services, scheduled)):
         return None
-    # A retry that was claimed between those two reads appears in neither.
+    # A job that was woken or claimed between those two reads appears in neither.
     latest = storage.queue_stats(now=now) if scheduled else []
-    if any(stats.running for stats in latest if stats.queue in scheduled):
+    if any(stats.running or stats.ready for stats in latest if stats.queue in scheduled):
         return None
     return Leftovers(paused=[stats.queue for stats in served if stats.ready], scheduled=scheduled)

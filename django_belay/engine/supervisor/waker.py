@@ -1,7 +1,7 @@
 """Wake the parked jobs that are next in line for the rate limit of a step.
 
 Any number of wakers may run, because each search of a line holds its lock.
-A line whose limit has left ``RATES`` is searched with the quota that it last had, until it is empty.
+A line whose limit has left ``RATES`` is searched with the quotas that it last had, until it is empty.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from django_belay.engine.services import Services
 from django_belay.exceptions import Contended
 from django_belay.records.step_limits import StepLimit
-from django_belay.records.step_lines import LEAD
+from django_belay.records.step_lines import LEAD, QUEUE_END, get_queue_prefix
 
 #: How often a worker looks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
 INTERVAL_S: Final = 0.25
@@ -28,36 +28,61 @@ class Waker:
 
     def __init__(self, services: Services) -> None:
         self._services, self._is_needed = services, True
+        self._paused: set[str] | None = None
 
     def run(self) -> None:
-        self._is_needed = bool(self._services.options.rates or _list_limits(self._services, None))
-        if self._is_needed:
-            wake_due(self._services)
+        services = self._services
+        self._is_needed = bool(services.options.rates or _list_limits(services, None))
+        if not self._is_needed:
+            return
+        paused = set(services.queues.paused_everywhere)
+        if self._paused is None or self._paused - paused:  # A queue may have been resumed.
+            for limit in _list_limits(services, None):
+                services.storage.make_step_line_due(limit, now=services.clock.now())
+        self._paused = paused
+        wake_due(services, paused)
 
     def get_delay_s(self) -> float:
         return INTERVAL_S if self._is_needed else UNUSED_INTERVAL_S
 
 
-def wake_due(services: Services) -> None:
+def wake_due(services: Services, skipped: Collection[str] = ()) -> None:
     """Search each line that may have room soon."""
     limits = _list_limits(services, services.clock.now())
     random.shuffle(limits)  # Other workers are going through the same list.
     for limit in limits:
         with suppress(Contended):  # The line stays due.
-            _wake(services, limit, services.queues.paused_everywhere, LEAD)
+            _wake(services, limit, skipped, LEAD)
 
 
 def wake_all(services: Services, skipped: Collection[str]) -> datetime | None:
-    """Wake only the jobs whose units are free, and return when a limit that is full will next have room."""
+    """For ``drain()``, wake only the jobs whose units are free. Return when a full limit will next have room."""
     times = [_wake(services, limit, skipped, timedelta(0)) for limit in _list_limits(services, None)]
     return min(filter(None, times), default=None)
 
 
+def has_waiters(services: Services, queues: Collection[str]) -> bool:
+    """Return whether a line has a job of these queues that it has yet to wake."""
+
+    def is_at_front(limit: StepLimit) -> bool:
+        prefixes = {get_queue_prefix(limit.key_hash, queue) for queue in queues}
+        return any(name[:QUEUE_END] in prefixes for name in services.storage.list_first_waiters(limit))
+
+    limits = _list_limits(services, None)
+    if any(map(is_at_front, limits)):
+        return True
+    for limit in limits:  # Jobs may have joined or been cancelled since the last search.
+        _wake(services, limit, services.queues.paused_everywhere, LEAD)
+    return any(map(is_at_front, limits))
+
+
 def _list_limits(services: Services, due_at: datetime | None) -> list[StepLimit]:
     rates = services.options.rates
-    quotas = {name: StepLimit.from_rates(name, rate, "").quota for name, rate in rates.items()}
-    lines = services.storage.list_step_lines(quotas, due_at=due_at)
-    return [StepLimit.from_quota(name, quotas.get(name, quota), key_hash) for name, key_hash, quota in lines]
+    signatures = {name: StepLimit.from_rates(name, quotas, "").signature for name, quotas in rates.items()}
+    return [
+        StepLimit.from_signature(name, signatures.get(name, stored), key_hash)
+        for name, key_hash, stored in services.storage.list_step_lines(signatures, due_at=due_at)
+    ]
 
 
 def _wake(services: Services, limit: StepLimit, skipped: Collection[str], lead: timedelta) -> datetime | None:

@@ -19,19 +19,14 @@ class RateStorage(Protocol):
     def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
         """Debit what a claim of one job with this partition key would. Return false if there is no room."""
 
-    @write(repeatable=True)
+    @write(repeatable=True, wire_name="take_step_units")
     def take_step_unit(
-        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
     ) -> Refusal | None:
-        """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason."""
+        """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason.
 
-    @read()
-    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
-        """Return whether a ticket is stored, even if it has expired."""
-
-    @write(repeatable=True)
-    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
-        """Delete a ticket, if it is stored."""
+        ``replaces`` is the caller's previous ticket, which is deleted in either case.
+        """
 
     @write(repeatable=True)
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
@@ -52,21 +47,25 @@ class RateStorage(Protocol):
 
     @write(repeatable=True)
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
+        self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
         """Exchange a ticket for a place in the limit's line, and make the line due."""
 
+    @write(repeatable=True)
+    def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
+        """Have a line searched again. A search that is in progress cannot undo this."""
+
     @read()
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
-        """Return the name of each queue's first waiter that could use a unit of the limit."""
+        """Return the names of the waiters that the last search would have woken next, if they still wait."""
 
     @read()
     def list_step_lines(
-        self, quotas: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None
     ) -> list[tuple[str, str, str]]:
-        """Return the limit's name, the key's hash and the stored quota of each line.
+        """Return the limit's name, the key's hash and the stored signature of each line.
 
-        With ``due_at``, return only the lines that are due then or whose quota differs from that in ``quotas``.
+        With ``due_at``, return only the lines that are due then or whose signature is not that in ``signatures``.
         """
 
     @write(repeatable=True)

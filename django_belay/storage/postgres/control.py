@@ -63,7 +63,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         columns = action.get_columns()
         params = {**columns._asdict(), **self._pin(job_id).params, "states": list(action.states)}
         params |= {"ready_at_iso": columns.ready_at and iso(columns.ready_at), "now": now}
-        rows = self.session.run("update_job", params)
+        rows = self.session.run("update_job", {**params, "is_move": columns.is_move})
         result = _to_result(job_id, rows)
         if result.done and columns.should_notify(rows[0][1], now):
             notify.send(self.session.run, poke=self.poke, queues=[rows[0][2]], now=now)

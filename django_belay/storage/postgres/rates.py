@@ -7,7 +7,7 @@ from datetime import datetime
 from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.names import resource_lock
 from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import Refusal, StepLimit, join_refusals
+from django_belay.records.step_limits import Refusal, StepLimit, get_first_ticket_key, get_ticket_key
 from django_belay.storage.postgres.claims import MAX_WAIT_MS, lock_queue, rate_params
 from django_belay.storage.postgres.session import Reply, StoreMixin, Transaction, atomically
 
@@ -25,7 +25,7 @@ class RateMixin(StoreMixin):
         return bool(atomically(self.session, operation, retry_lock_timeout=False)())
 
     def take_step_unit(
-        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
     ) -> Refusal | None:
         slices, ranges = limit.list_slices(now), [quota.get_slice_range(now) for quota in limit.quotas]
         params = {
@@ -38,22 +38,17 @@ class RateMixin(StoreMixin):
             "pause_bucket": limit.pause_bucket,
             "ticket_bucket": limit.ticket_bucket,
             "ticket": ticket,
+            "replaces": replaces,
+            "ticket_key": get_ticket_key(ticket, lifetime_s),
+            "first_ticket_key": get_first_ticket_key(now),
             "lifetime_s": lifetime_s,
             "now_ms": to_ms(now),
         }
         _, rows = self.session.run_together(["lock_quotas", "take_step_unit"], params)
-        parts = [
-            Refusal(slices=list(zip(expiries, counts, strict=True)), ahead=ahead, paused_until=paused_until)
-            for expiries, counts, ahead, paused_until in rows
-        ]
-        return join_refusals(parts)
-
-    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
-        params = {"bucket": limit.ticket_bucket, "first": ticket, "last": ticket}
-        return bool(self.session.run("read_counters", params))
-
-    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
-        self.session.run("drop_step_ticket", {"ticket_bucket": limit.ticket_bucket, "ticket": ticket})
+        if not rows:
+            return None
+        first, *others = (list(zip(expiries, counts, strict=True)) for expiries, counts, _, _ in rows)
+        return Refusal(slices=first, ahead=rows[0][2], paused_until=rows[0][3], others=tuple(others))
 
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         return len(set(self.session.run("lift_step_pauses", {"prefix": prefix, "now_ms": to_ms(now)})))

@@ -10,17 +10,17 @@ from typing import Any
 import orjson
 
 from django_belay.contract.job import JSON
-from django_belay.contract.names import resource_lock
+from django_belay.contract.names import job_scope, resource_lock
 from django_belay.records import step_lines
-from django_belay.records.reserved import LINE_SCOPE
+from django_belay.records.reserved import IN_LINE, LINE_SCOPE
 from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import StepLimit
-from django_belay.records.step_lines import MAX_QUEUES, QUEUE_END, LineState
-from django_belay.storage.base.waking import FRONT_DEPTH, JobState, Search, Waiter, Wake, find_first_waiters
+from django_belay.records.step_limits import StepLimit, get_first_ticket_key, get_ticket_key
+from django_belay.records.step_lines import GROUP_END, QUEUE_END, LineState
+from django_belay.storage.base.waking import JobState, Search, Waiter, Wake
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.claims import MAX_WAIT_MS
 from django_belay.storage.postgres.locks import timeout_params
-from django_belay.storage.postgres.session import StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.session import Rows, StoreMixin, Transaction, atomically
 
 
 class StepLineMixin(StoreMixin):
@@ -37,21 +37,37 @@ class StepLineMixin(StoreMixin):
         return None
 
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
+        self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
         state = LineState.start(limit, now)
-        params = {"name": name, "waiter": _dump(waiter), "ticket": ticket, "state": _dump(asdict(state))}
-        self.session.run_together(["lock_step_line", "join_step_line"], _get_params(limit, now=now, **params))
+        state.floors[name[:QUEUE_END]] = step_lines.get_floor(name)
+        params = _get_params(limit, now=now, name=name, waiter=_dump(waiter), state=_dump(asdict(state)))
+        params |= {"ticket": ticket, "first_ticket_key": get_first_ticket_key(now)}
+        params |= {
+            "job_scope": job_scope(step_lines.get_job_id(name)),
+            "notice": _dump({"until": waiter["until"]}),
+        }
+        self.session.run_together(["lock_step_line", "join_step_line", "make_step_line_due"], params)
+
+    def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
+        params = _get_params(limit, now=now, state=_dump(asdict(LineState.start(limit, now))))
+        self.session.run_together(["lock_step_line", "make_step_line_due"], params)
 
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
-        rows = self.session.run("read_waiters", _get_head_params(limit) | {"depth": FRONT_DEPTH})
-        return find_first_waiters([Waiter(name, payload, JobState(*job)) for name, payload, *job in rows])
+        front = _read_waiters(self.session.run("read_front", _get_params(limit)))
+        return [waiter.name for waiter in front if waiter.wants_unit(limit)]
 
     def list_step_lines(
-        self, quotas: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None
     ) -> list[tuple[str, str, str]]:
-        params = {"line_scope": LINE_SCOPE, "quotas": _dump(quotas), "due_ms": due_at and to_ms(due_at)}
-        return [(name, key, quota) for name, key, quota in self.session.run("list_step_lines", params)]
+        params = {
+            "line_scope": LINE_SCOPE,
+            "signatures": _dump(signatures),
+            "due_ms": due_at and to_ms(due_at),
+        }
+        return [
+            (name, key, signature) for name, key, signature in self.session.run("list_step_lines", params)
+        ]
 
     def wake_step_waiters(
         self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
@@ -66,15 +82,17 @@ class StepLineMixin(StoreMixin):
                 bucket: transaction.send("read_counters", {"bucket": bucket, "first": first, "last": last})
                 for bucket, first, last in limit.list_ranges(now)
             }
-            heads = [name for name, *_ in transaction.run("read_waiters", _get_head_params(limit))]
-            if not heads:
-                transaction.send("delete_step_line", params)
+            if not stored():
                 return None
-            state = LineState(**stored()[0][0]) if stored() else LineState.start(limit, now)
+            state = LineState(**stored()[0][0])
             search = Search(_Reader(transaction, limit), limit, state, lead=lead, now=now)
-            search.run(lambda bucket, *_: {row[0]: row[1] for row in counters[bucket]()}, heads, skipped)
+            search.run(lambda bucket, *_: {row[0]: row[1] for row in counters[bucket]()}, skipped)
             wakes = _dump([_encode_wake(wake) for wake in search.wakes])
-            result = {"wakes": wakes, "stale": search.stale, "state": _dump(asdict(state))}
+            result = {
+                "wakes": wakes,
+                "stale": search.stale,
+                "state": _dump(asdict(state)) if state.floors else None,
+            }
             queues = [queue for (queue,) in transaction.run("wake_step_waiters", params | result)]
             notify.send(transaction.send, poke=self.poke, queues=queues, now=now)
             return search.room_at
@@ -86,10 +104,9 @@ class _Reader:
     def __init__(self, transaction: Transaction, limit: StepLimit) -> None:
         self._transaction, self._scope = transaction, step_lines.get_scope(limit.name)
 
-    def read_waiters(self, after: str, last: str, *, width: int, groups: int, depth: int) -> list[Waiter]:
-        params = {"after": after, "last": last, "width": width, "groups": groups, "depth": depth}
-        rows = self._transaction.run("read_waiters", {"scope": self._scope, **params})
-        return [Waiter(name, payload, JobState(*job)) for name, payload, *job in rows]
+    def read_waiters(self, after: str, last: str, *, groups: int, depth: int) -> list[Waiter]:
+        params = {"after": after, "last": last, "width": GROUP_END, "groups": groups, "depth": depth}
+        return _read_waiters(self._transaction.run("read_waiters", {"scope": self._scope, **params}))
 
     def read_jobs(self, job_ids: Sequence[int]) -> list[JobState]:
         return [JobState(*row) for row in self._transaction.run("read_job_states", {"ids": list(job_ids)})]
@@ -102,22 +119,14 @@ def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
         "scope": step_lines.get_scope(limit.name),
         "line_scope": LINE_SCOPE,
         "line": limit.identity,
+        "in_line": IN_LINE,
         "ticket_bucket": limit.ticket_bucket,
         **others,
     }
 
 
-def _get_head_params(limit: StepLimit) -> dict[str, Any]:
-    after, last = step_lines.get_range(limit.key_hash)
-    scope = step_lines.get_scope(limit.name)
-    return {
-        "scope": scope,
-        "after": after,
-        "last": last,
-        "width": QUEUE_END,
-        "groups": MAX_QUEUES,
-        "depth": 1,
-    }
+def _read_waiters(rows: Rows) -> list[Waiter]:
+    return [Waiter(name, payload, JobState(*job)) for name, payload, *job in rows]
 
 
 def _encode_wake(wake: Wake) -> dict[str, Any]:
@@ -128,8 +137,9 @@ def _encode_wake(wake: Wake) -> dict[str, Any]:
         "state": job.state,
         "until": job.ready_at,
         "ready_at": wake.ready_at,
-        "ticket": wake.ticket,
+        "ticket_key": wake.ticket and get_ticket_key(wake.ticket, wake.lifetime_s),
         "lifetime_s": wake.lifetime_s,
+        "notice": wake.notice,
     }
 
 

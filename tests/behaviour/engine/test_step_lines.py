@@ -14,16 +14,21 @@ from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
+from django_belay.exceptions import StorageError
 from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import get_scope
-from django_belay.storage.base import ClaimRound, Demand, NewStep, QueueRow, waking
+from django_belay.storage.base import Claimed, ClaimRound, Demand, JobFilter, NewStep, QueueRow, waking
 from django_belay.storage.journal.rpc import dispatcher
-from tests.behaviour.workbench import Workbench, claim_unlimited
+from tests.behaviour.operations import claim_under_limits, claim_unlimited
+from tests.behaviour.workbench import Workbench
 
+LIMIT = StepLimit(name="api", allowed=2, period_s=60, key_hash=hash_key(""))
+QUEUES = ("default", "other", "fair", "keyed")
 CYCLE = timedelta(seconds=64)
 FAIR = QueueOptions(limits=Limits(partition=Partition(column="input", key="name"), fair=True))
+KEYED = QueueOptions(limits=Limits(partition=Partition(column="input", key="name"), global_limit=1))
 
 
 class Site:
@@ -31,6 +36,7 @@ class Site:
 
     def __init__(self, store, clock):
         self.store, self.clock, self.calls, self.runs = store, clock, [], 0
+        self.claim = claim_unlimited
         self.deploy(2)
         self.add("first", 2)
         self.calls.clear()
@@ -38,25 +44,26 @@ class Site:
 
     def deploy(self, allowed, *others):
         rates = {"api": (Rate(allowed=allowed, period_s=60, strict=True), *others)}
-        queues = {"default": QueueOptions(), "other": QueueOptions(), "fair": FAIR}
+        queues = {"default": QueueOptions(), "other": QueueOptions(), "fair": FAIR, "keyed": KEYED}
         self.bench = Workbench(self.store, self.clock, rates=rates, queues=queues)
         self.bench.services = replace(self.bench.services, skips_backoffs=True)
         self.bench.hook()
+        self.loop = None
         self.call = step(name="call", rate="api", wait_in_place=0)(lambda name: self.calls.append(name))
         self.bench.define(lambda name: self.call(name))
 
-    def add(self, name, count=1, **fields):
+    def add(self, name, count=1, queues=QUEUES, **fields):
         ids = [self.bench.add(input={"name": name}, **fields) for _ in range(count)]
-        self.work()
+        self.work(queues)
         self.clock.advance(0.01)
         return ids
 
-    def work(self, queues=("default", "other", "fair")):
+    def work(self, queues=QUEUES):
         while True:
             now = self.clock.now()
             round_ = ClaimRound(leased_by=f"site:1:{self.runs}", lease_until=now + CYCLE)
             demands = [Demand(queue=queue, take=10) for queue in queues]
-            if not (jobs := claim_unlimited(self.store, round_, demands=demands, now=now).jobs):
+            if not (jobs := self.claim(self.store, round_, demands=demands, now=now).jobs):
                 return
             for job in jobs:
                 self.runs += 1
@@ -72,6 +79,23 @@ class Site:
             served.append(sorted(self.calls))
             self.calls.clear()
         return served
+
+    def tick(self, seconds, **options):
+        """Run a supervisor's loop and a worker once a second, and return the calls that were made."""
+        self.loop = self.loop or waker.Waker(self.bench.services)
+        for _ in range(seconds):
+            self.clock.advance(1)
+            self.loop.run()
+            self.work(**options)
+        calls, self.calls = sorted(self.calls), []
+        return calls
+
+    def wait_in_place(self):
+        """Make later calls wait in place for up to 100 seconds."""
+        self.bench.services = replace(self.bench.services, skips_backoffs=False)
+        self.bench.hook()
+        self.bench.services.held_slots.on_held = lambda: self.clock.advance(CYCLE)
+        self.call = step(name="call", rate="api", wait_in_place=100)(lambda name: self.calls.append(name))
 
     def control(self, action, ids):
         self.store.control(action, ids, now=self.clock.now())
@@ -102,6 +126,21 @@ def test_tenants_take_turns_across_periods(site):
         site.add(name, count, queue="fair")
     served = [name for [name] in site.serve(7)]
     assert (sorted(served[:3]), sorted(served[3:5])) == (["large", "medium", "small"], ["large", "medium"])
+
+
+def test_tenant_that_is_woken_into_a_pause_keeps_its_turn(site):
+    for name in "abcdef":
+        site.add(name, 2, queue="fair")
+    site.clock.advance(CYCLE)
+    waker.wake_due(site.bench.services)
+    now = site.clock.now()
+    woken = [
+        job for job in site.store.list_jobs(JobFilter(states=["ready"]), limit=20) if job.ready_at <= now
+    ]
+    site.store.debit_counters([(LIMIT.pause_bucket, to_ms(now + CYCLE / 2), 1)], now=now)
+    site.work()
+    assert site.calls == []
+    assert site.serve() == [sorted(job.input["name"] for job in woken)]
 
 
 def test_new_job_does_not_take_the_unit_of_a_woken_one(site):
@@ -180,24 +219,19 @@ def test_rescheduled_job_waits_for_its_new_time_and_keeps_its_place(site):
 def test_rescheduled_job_does_not_overtake_by_waiting_in_place(site):
     site.add("first", 2)
     rescheduled = site.add("rescheduled", priority=3)
-    site.bench.services = replace(site.bench.services, skips_backoffs=False)
-    site.bench.hook()
-    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
-    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
+    waker.wake_due(site.bench.services)
+    site.wait_in_place()
     site.control(Reschedule(ready_at=site.clock.now()), rescheduled)
     site.work()
     assert site.serve(2) == [["first", "first"], ["rescheduled"]]
 
 
-def test_job_in_a_slow_queue_keeps_its_turn_after_its_ticket_is_pruned(site):
+def test_job_in_a_slow_queue_keeps_its_grant_after_its_ticket_is_pruned(site):
     site.add("slow", queue="other")
     site.add("a", 12)
     site.serve(4, queues=["default"])
     site.store.prune_rate(older_than=site.clock.now() - RATE_TTL)
-    site.bench.services = replace(site.bench.services, skips_backoffs=False)
-    site.bench.hook()
-    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
-    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
+    site.wait_in_place()
     site.work(queues=["other"])
     assert site.calls == ["slow"]
 
@@ -208,11 +242,36 @@ def test_paused_queue_is_passed_over(site):
     assert site.serve(2, skipped=["other"]) + site.serve() == [["a", "a"], [], ["paused", "paused"]]
 
 
-def test_jobs_that_are_moved_out_of_a_paused_queue_are_woken(site):
-    moved = site.add("moved", 3, queue="other")
-    site.add("paused", queue="other")
+def test_moved_job_waits_in_its_new_place(site):
+    site.add("paused", 3, queue="other")
+    moved, urgent, late = site.add("moved", queue="other"), site.add("urgent", priority=5), site.add("late")
+    site.add("a", 2)
     site.control(Move(queue="default"), moved)
-    assert site.serve(3, skipped=["other"]) == [["moved", "moved"], ["moved"], []]
+    site.control(Move(priority=-1), urgent)
+    site.control(Move(priority=9), late)
+    site.work()
+    assert site.serve(3, skipped=["other"]) == [["moved", "urgent"], ["a", "a"], ["late"]]
+
+
+def test_move_keeps_a_time_that_the_line_did_not_give(site):
+    [job_id], ready_at = site.add("a"), site.clock.now().replace(microsecond=0) + 5 * CYCLE
+    site.control(Reschedule(ready_at=ready_at), [job_id])
+    site.control(Move(queue="other"), [job_id])
+    assert site.store.get_job(job_id).ready_at == ready_at
+
+
+@pytest.mark.parametrize("reason", ["paused", "unserved"])
+def test_line_is_left_alone_until_its_queue_can_run(site, reason):
+    site.add("a", 5, queue="other")
+    site.bench.services.queues.apply([QueueRow(name="other", opts={}, paused=reason == "paused")])
+    site.clock.advance(CYCLE)
+    site.tick(15, queues=[])
+    site.clock.advance(5 * CYCLE)
+    site.tick(1, queues=[])
+    assert site.store.list_step_lines({}, due_at=site.clock.now() + timedelta(seconds=59)) == []
+    site.bench.services.queues.apply([])
+    assert site.tick(1) == ["a", "a"]
+    assert site.store.list_step_lines({}, due_at=site.clock.now() + timedelta(seconds=1))
 
 
 def test_jobs_that_are_woken_after_their_fallback_use_their_tickets(site):
@@ -225,54 +284,80 @@ def test_queue_without_a_worker_takes_one_turn(site):
     site.add("unserved", 4, queue="other")
     site.add("a", 5)
     assert site.serve(3, queues=["default"]) == [["a"], ["a", "a"], ["a", "a"]]
-    assert site.serve(3) == [["unserved", "unserved"], ["unserved", "unserved"], []]
+    site.clock.advance(CYCLE)
+    assert site.tick(2) + site.serve()[0] == ["unserved"] * 4
 
 
-def test_job_that_cannot_be_claimed_does_not_leave_the_limit_idle(site):
-    stuck = site.add("stuck", 2)
-    site.add("a", 3)
-    site.control(Move(queue="nobody"), stuck)
-    assert site.serve(3) == [[], ["a", "a"], ["a"]]
+@pytest.mark.parametrize("queue", ["fair", "keyed"])
+def test_blocked_tenant_delays_the_others_once_by_a_few_seconds(site, queue):
+    site.add("blocked", 6, queue=queue)
+    site.add("a", 6, queue=queue)
+    block(site, queue, ["blocked"])
+    site.clock.advance(CYCLE)
+    assert site.tick(9, queues=[queue]) == ["a", "a"]
+    assert site.serve(2, queues=[queue]) == [["a", "a"], ["a", "a"]]
 
 
-def test_job_that_cannot_be_claimed_does_not_leave_a_long_period_idle(site):
-    stuck = site.add("stuck", 2)
-    site.add("a")
-    site.control(Move(queue="nobody"), stuck)
-    site.deploy(2)
-    site.bench.services.options.rates["api"] = (Rate(allowed=2, period_s=1800, strict=True),)
-    assert "a" in chain(*site.serve(3))
-
-
-def test_many_blocked_tenants_do_not_stop_a_fair_queue(site, monkeypatch):
+def test_many_blocked_tenants_do_not_stop_a_queue(site, monkeypatch):
     monkeypatch.setattr(waking, "MAX_WATCHED", 2)
     for tenant in "xy":
-        site.control(Move(queue="nobody"), site.add(tenant, queue="fair"))
-    assert site.serve() == [[]]
-    site.add("new", queue="fair")
-    assert site.serve() == [["new"]]
+        site.add(tenant, 2, queue="keyed")
+    block(site, "keyed", "xy")
+    assert site.serve(queues=["keyed"]) == [[]]
+    site.add("new", queue="keyed")
+    assert "new" in chain(*site.serve(2, queues=["keyed"]))
 
 
-def test_job_that_cannot_be_claimed_does_not_cost_its_queue_every_turn(site):
-    site.control(Move(queue="nobody"), site.add("stuck"))
-    site.add("a")
-    site.add("b", 14, queue="other")
-    assert "a" in chain(*site.serve(waking.MAX_LATE_PERIODS + 2))
+def block(site, queue, tenants):
+    """Start a long job for some tenants, and from then on let each tenant run one job at a time."""
+
+    def claim(store, round_, *, demands, now):
+        demand = Demand(queue=queue, take=10)
+        jobs = claim_under_limits(store, round_, demand=demand, limits=KEYED.limits, local_limit=10, now=now)
+        return Claimed(jobs=jobs, claimable=[])
+
+    now = site.clock.now()
+    for tenant in tenants:
+        site.bench.add(input={"name": tenant}, queue=queue)
+    round_ = ClaimRound(leased_by="site:2:1", lease_until=now + 100 * CYCLE)
+    assert len(claim(site.store, round_, demands=[Demand(queue=queue, take=10)], now=now).jobs) == len(
+        tenants
+    )
+    site.claim = claim
 
 
-@pytest.mark.parametrize("reason", ["paused", "cancelled", "frozen", None])
+def test_woken_job_that_is_moved_does_not_block_its_old_queue(site):
+    stuck = site.add("stuck", 2)
+    site.add("a", 3)
+    site.serve(queues=[])
+    site.control(Move(queue="nobody"), stuck)
+    assert site.serve(2) == [["a", "a"], ["a"]]
+
+
+@pytest.mark.parametrize("reason", ["paused", "cancelled", "frozen", "unserved", None])
 def test_step_waits_in_place_unless_a_parked_job_could_use_the_unit(site, reason):
-    parked = site.add("parked", 2, queue="other")
-    site.bench.services = replace(site.bench.services, skips_backoffs=False)
-    site.bench.hook()
+    parked = site.add("parked", 10, queue="other")
+    waker.wake_due(site.bench.services)
+    if reason == "unserved":
+        site.clock.advance(CYCLE)
+        site.tick(10, queues=[])
+        site.add("spends", 2, queues=["default"])
+        site.calls.clear()
+    site.wait_in_place()
     if reason == "paused":
         site.bench.services.queues.apply([QueueRow(name="other", opts={}, paused=True)])
-    elif reason:
+    elif reason in ("cancelled", "frozen"):
         site.control(Cancel() if reason == "cancelled" else Freeze(), parked)
-    site.bench.services.held_slots.on_held = lambda: site.clock.advance(CYCLE)
-    site.call = step(name="call", rate="api", wait_in_place=100)(lambda name: site.calls.append(name))
-    site.add("new")
+    site.add("new", queues=["default"])
     assert site.calls == (["new"] if reason else [])
+
+
+def test_worker_has_work_left_while_a_job_of_its_queues_is_in_line(site):
+    first, second = site.add("a"), site.add("a")
+    site.add("b", queue="other")
+    for cancelled, expected in ([], True), (first, True), (second, False):
+        site.control(Cancel(), cancelled)
+        assert waker.has_waiters(site.bench.services, ["default"]) is expected
 
 
 @pytest.mark.parametrize("rates", [{}, {"renamed": (Rate(allowed=9, period_s=60, strict=True),)}])
@@ -297,14 +382,14 @@ def test_pruning_keeps_the_line(site):
 
 
 def test_job_that_joins_after_a_pause_is_lifted_is_woken(site, monkeypatch):
-    limit, join = StepLimit(name="api", allowed=2, period_s=60, key_hash=hash_key("")), Throttles.join_lines
+    join = Throttles.join_lines
 
     def lift_and_join(*arguments):
-        assert site.store.lift_step_pauses(limit.pause_bucket, now=site.clock.now()) == 1
+        assert site.store.lift_step_pauses(LIMIT.pause_bucket, now=site.clock.now()) == 1
         join(*arguments)
 
     now = site.clock.now()
-    site.store.debit_counters([(limit.pause_bucket, to_ms(now + timedelta(hours=5)), 1)], now=now)
+    site.store.debit_counters([(LIMIT.pause_bucket, to_ms(now + timedelta(hours=5)), 1)], now=now)
     with monkeypatch.context() as patch:
         patch.setattr(Throttles, "join_lines", lift_and_join)
         site.add("a")
@@ -326,13 +411,17 @@ def test_job_that_nothing_wakes_asks_again_and_keeps_its_place(site):
     assert site.serve() == [["a", "b"]]
 
 
-def test_job_that_also_waits_for_a_signal_is_woken(site):
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_job_that_also_waits_for_a_signal_is_woken(site, is_moved):
     async def main(ctx):
         await asyncio.gather(ctx.wait_signal("go"), asyncio.to_thread(site.call, "task"))
 
     site.bench.define(main, "tasks")
     job_id = site.bench.add("tasks")
     site.work()
+    if is_moved:
+        site.control(Move(queue="other"), [job_id])
+        site.work()
     assert site.store.get_job(job_id).state == "awaiting"
     assert site.serve() == [["task"]]
     assert site.store.get_job(job_id).state == "awaiting"
@@ -363,8 +452,25 @@ def test_job_that_an_earlier_release_booked_joins_the_line(site):
 
 
 def test_jobs_wake_themselves_while_the_journal_has_an_older_owner(remote_store, clock, monkeypatch):
-    for name in ("has_step_lines", "join_step_line", "list_step_lines", "wake_step_waiters"):
+    for name in (
+        "has_step_lines",
+        "join_step_line",
+        "list_step_lines",
+        "wake_step_waiters",
+        "lift_step_pauses",
+    ):
         monkeypatch.delitem(dispatcher.OPERATIONS, name)
     site = Site(remote_store, clock)
     site.add("a", 7)
     assert (list(chain(*site.serve(4))), site.runs) == (["a"] * 7, 14)
+    with pytest.raises(StorageError, match="cannot lift a pause"):
+        remote_store.lift_step_pauses(LIMIT.pause_bucket, now=clock.now())
+
+
+def test_older_owner_counts_one_quota_and_refuses_several(remote_store, clock, monkeypatch):
+    monkeypatch.delitem(dispatcher.OPERATIONS, "take_step_units")
+    *taken, refusal = (remote_store.take_step_unit(LIMIT, 2, lifetime_s=0, now=clock.now()) for _ in range(3))
+    assert (taken, refusal.has_room(LIMIT)) == ([None, None], False)
+    several = replace(LIMIT, others=((5, 1),))
+    refusal = remote_store.take_step_unit(several, 2, lifetime_s=0, now=clock.now())
+    assert refusal.find_room(several, 1, clock.now()) > clock.now()

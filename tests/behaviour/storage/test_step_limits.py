@@ -1,4 +1,4 @@
-"""The units, tickets, pauses and turns of a step's rate limit, and the units that a retry takes from its queue."""
+"""The units, tickets and pauses of a step's rate limit, and the units that a retry takes from its queue."""
 
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -80,6 +80,15 @@ def test_unit_is_left_for_each_earlier_ticket_until_it_expires(store, clock):
     assert take(store, clock, third) is None
 
 
+def test_renewed_or_replaced_ticket_counts_once(store, clock):
+    first, second, last = (make_ticket(job_id, clock.now()) for job_id in (1, 2, 3))
+    assert (take(store, clock), take(store, clock)) == (None, None)
+    assert [take(store, clock, first, seconds).ahead for seconds in (20, 20, 21)] == [0, 0, 0]
+    assert take(store, clock, last).ahead == 1
+    assert store.take_step_unit(LIMIT, second, lifetime_s=20, replaces=first, now=clock.now()).ahead == 0
+    assert take(store, clock, last).ahead == 1
+
+
 def test_pause_applies_to_one_limit_and_key(store, clock):
     until = clock.now() + 3600 * SECOND
     store.debit_counters(
@@ -92,7 +101,7 @@ def test_pause_applies_to_one_limit_and_key(store, clock):
     assert take(store, clock) is None
 
 
-def test_journal_still_books_turns_for_older_workers(journal_store, clock):
+def test_journal_still_books_times_for_older_workers(journal_store, clock):
     store = journal_store
     now, ids = clock.now(), [Workbench(store, clock).add() for _ in range(3)]
     ticket = make_ticket(0, now)

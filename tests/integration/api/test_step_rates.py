@@ -23,6 +23,7 @@ from django_belay.models import Job
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, failures, last_error
+from tests.integration.manual_worker import storage
 
 clock = programs.clock
 RATES = {"crm": "2/m", "fast": "2/s", "shop": {"allowed": 1, "period": "1m", "per_key": True}}
@@ -180,10 +181,9 @@ def test_lifting_a_pause_wakes_the_jobs_of_every_key_within_the_limit(clock):
     clock.advance(2 * MINUTE)
     assert lift("crm") == "Rate limit 'crm' is not paused."
     assert lift("shop", "--dry-run") == "Pause of rate limit 'shop' would be lifted."
-    assert (drain().counts, done) == ({}, [])
+    assert (drain().counts, done, storage().list_step_lines({}, due_at=clock.now())) == ({}, [], [])
     assert json.loads(lift("shop", "--format=json")) == {"rate": "shop", "what": "lifted", "keys": 2}
-    wait_for_index()
-    assert Job.objects.filter(state="ready", ready_at__lte=clock.now()).count() == 2
+    assert len(storage().list_step_lines({}, due_at=clock.now())) == 2
     drain(with_scheduled=True)
     assert sorted(done) == ["north", "north", "south", "south"]
     assert MINUTE < starts[-1] - starts[0] < 2 * MINUTE
@@ -402,7 +402,7 @@ def test_job_that_throttling_has_failed_says_so():
     drain(with_scheduled=True)
     wait_for_index()
     call_command("belay_jobs", "show", handle.id, stdout=output)
-    assert "Throttling used 2 of the job's 2 attempts" in " ".join(output.getvalue().split())
+    assert "2 of the job's 2 attempts ended with RetryAfter" in " ".join(output.getvalue().split())
 
 
 @pytest.mark.needs_owner

@@ -5,10 +5,10 @@ a limit of 10 a second:
 
 1. The first ten calls find room, and cost one round trip each.
 2. The next ones leave a ticket and wait in place. Each later call takes a new ticket, so their jobs alternate.
-3. If the wait is long, or another job needs the slot, the job parks and joins the limit's line. While anyone is in
-   the line, the other jobs that find no room join it too.
-4. Just before there is room, a supervisor wakes the next jobs and gives them tickets. Each then has a *turn*: it may
-   wait in place for some further calls, unless a job with a higher priority is in the line. A turn grows with the
+3. If the wait is long, or another job needs the slot, the job parks and joins the limit's line. While the line has
+   a job that could run, the other jobs that find no room join it too.
+4. Just before there is room, a supervisor wakes the next jobs and gives them tickets. Each then has a *grant*: it may
+   wait in place for some further calls, unless a job with a higher priority is in the line. A grant grows with the
    job's history, which makes replays rarer as they become more expensive.
 
 A parked job's ``ready_at`` matters only if nothing wakes it. It then asks again, and keeps its place in the line.
@@ -25,17 +25,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django_belay.contract.job import Job
+from django_belay.contract.names import job_scope
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.held_slots import Hold
+from django_belay.engine.recount import Recount, is_late_start
 from django_belay.engine.stopwatch import Stopwatch
 from django_belay.exceptions import Interrupt, Park, Snooze
 from django_belay.records import step_lines
-from django_belay.records.reserved import FAILED, THROTTLED
+from django_belay.records.reserved import FAILED, IN_LINE, THROTTLED
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_history import read_value
 from django_belay.records.step_limits import (
@@ -45,7 +46,7 @@ from django_belay.records.step_limits import (
     get_ticket_time,
     make_ticket,
 )
-from django_belay.records.step_lines import LEAD, PRIORITY_END, QUEUE_END
+from django_belay.records.step_lines import LEAD, PRIORITY_END, QUEUE_END, is_same_time
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
@@ -62,8 +63,6 @@ FIRST_FALLBACK, LATER_FALLBACK = timedelta(minutes=45), timedelta(days=1)
 HEAD_START = 2 * LEAD
 #: While nobody is parked, each level of priority up to this many moves a ticket by a minute.
 MAX_PRIORITY = 1_000
-#: A sweep can prune a ticket this long after it has expired.
-TICKET_RETENTION = timedelta(minutes=1)
 #: A pause is limited to this or the period, in case a header was misread.
 MAX_PAUSE = timedelta(days=1)
 
@@ -98,9 +97,9 @@ class _Usage:
     Attributes:
         calls: The names of the calls, including replayed ones.
         served: The units taken since the run began or last left a call to park.
-        has_turn: Whether the job was woken before taking those.
-        ticket: The ticket for the first call of the turn.
-        unchecked_ticket: The ticket that is stored if the job was woken, and not rescheduled or retried.
+        has_grant: Whether the job was woken before taking those.
+        ticket: The ticket for the first call of the grant.
+        may_be_woken: Whether the job resumed at another time than its fallback, and has yet to find out why.
         since: When the job first parked for its next unit, which gives it its place in the line.
         until: The fallback that was last recorded for that wait.
         place: Set when a call is left to park. The job's other tasks do not ask before its ``retry_at``.
@@ -109,9 +108,9 @@ class _Usage:
 
     calls: set[str] = field(default_factory=set)
     served: int = 0
-    has_turn: bool = False
+    has_grant: bool = False
     ticket: int | None = None
-    unchecked_ticket: int | None = None
+    may_be_woken: bool = False
     since: datetime | None = None
     until: datetime | None = None
     place: _Place | None = None
@@ -141,8 +140,7 @@ class Throttles:
             ):
                 usage = self.usage[record["booking"]] = _Usage()
                 usage.since, usage.until = from_ms(record["since"]), from_ms(record["until"])
-                if job.ready_at and job.ready_at != usage.until:
-                    usage.unchecked_ticket = make_ticket(job.id, job.ready_at)
+                usage.may_be_woken = job.ready_at != usage.until
 
     def join_lines(self, attempt: Attempt, error: BaseException) -> None:
         """If ``error`` parks the job, join the line of each limit that it waits for. This blocks."""
@@ -184,7 +182,7 @@ class Throttle:
         wait_in_place: float | None,
     ) -> None:
         self._attempt, self._limit, self._call, self._parents = attempt, limit, call, parents
-        self._services = attempt.services
+        self._services, self._rates = attempt.services, [quota.rate for quota in limit.quotas]
         self._max_wait = timedelta(seconds=DEFAULT_WAIT_S if wait_in_place is None else wait_in_place)
         with attempt.calls.numbering_lock:
             attempt.throttles = attempt.throttles or Throttles(attempt.calls.history, attempt.run.job)
@@ -192,11 +190,11 @@ class Throttle:
             self._usage = self._throttles.usage[limit.identity]
             self._usage.calls.add(call)
         # The state of the current attempt.
-        self._ticket = 0
+        self._ticket = self._replaced_ticket = 0
         self._asked_at = self._services.clock.now()
         self._refusal: Refusal | None = None
         self._counted_at: datetime | None = None
-        self._moved_at: datetime | None = None
+        self._recount: Recount | None = None
         self._is_exempt = False
 
     def wait(self) -> None:
@@ -226,8 +224,8 @@ class Throttle:
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        self._ticket = 0
-        self._counted_at = self._moved_at = None
+        self._ticket = self._replaced_ticket = 0
+        self._counted_at = self._recount = None
         self._is_exempt = False
         with self._attempt.run.timeout_paused(), self._throttles.waiting(self._parents):
             yield
@@ -235,7 +233,7 @@ class Throttle:
     def _may_start(self) -> bool:
         if self._counted_at is None:
             return self._is_exempt
-        return self._services.clock.now() - self._counted_at <= self._limit.max_start_delay
+        return not is_late_start(self._counted_at, self._rates, self._services.clock.now())
 
     def _advance(self) -> StepWait | None:
         """Get a unit that counts from now, or return the wait before the next try. This blocks."""
@@ -244,30 +242,31 @@ class Throttle:
             if self._counted_at is not None:
                 self._move_unit(self._counted_at)
                 return None
-            self._check_turn()
+            self._check_woken()
             place = self._usage.place
             if place and not self._must_stay():
                 if place.retry_at > self._services.clock.now():
                     raise Throttled(place.until, place.retry_at)
                 # Nothing can wake a job that is still running, so date its ticket from when it began to wait.
-                self._usage.place, self._usage.has_turn = None, True
+                self._usage.place, self._usage.has_grant = None, True
                 self._usage.ticket = make_ticket(
                     self._attempt.run.job.id, self._usage.since or place.retry_at
                 )
             self._refusal = self._attempt.write(self._take_unit)
         return None if self._refusal is None else self._plan_wait(self._refusal)
 
-    def _check_turn(self) -> None:
-        """Start a turn if this limit's line woke the job. This blocks."""
-        usage = self._usage
-        ticket, usage.unchecked_ticket = usage.unchecked_ticket, None
-        if not ticket:
+    def _check_woken(self) -> None:
+        """Start a grant if this limit's line woke the job, which may instead have been rescheduled or retried."""
+        usage, job, storage = self._usage, self._attempt.run.job, self._services.storage
+        if not usage.may_be_woken:
             return
-        # A job that was due for longer than tickets are kept must get its turn too, or a slow queue would starve.
-        may_be_pruned = self._services.clock.now() - get_ticket_time(ticket) > TICKET_RETENTION
-        is_stored = partial(self._services.storage.has_step_ticket, self._limit, ticket)
-        if may_be_pruned or self._attempt.steps.retry(is_stored):
-            usage.has_turn, usage.ticket = True, ticket
+        usage.may_be_woken = False
+        signal = self._attempt.steps.retry(partial(storage.find_signal, [job_scope(job.id)], IN_LINE))
+        notice: Any = signal.payload if signal else {}
+        if notice.get("woken_by") == self._limit.identity and is_same_time(job.ready_at, notice["until"]):
+            usage.has_grant, usage.ticket = True, make_ticket(job.id, from_ms(notice["until"]))
+            if notice.get("late_at", math.inf) <= to_ms(self._services.clock.now()):
+                self._attempt.write(storage.make_step_line_due, self._limit)
 
     def _take_unit(self, *, now: datetime) -> Refusal | None:
         if not self._ticket:
@@ -278,10 +277,11 @@ class Throttle:
             0 if self._services.skips_backoffs else get_ticket_lifetime_s(self._ticket, now + 2 * RENEWAL)
         )
         refusal = self._services.storage.take_step_unit(
-            self._limit, self._ticket, lifetime_s=lifetime_s, now=now
+            self._limit, self._ticket, lifetime_s=lifetime_s, replaces=self._replaced_ticket, now=now
         )
+        self._replaced_ticket = 0
         if refusal is None:
-            self._counted_at, self._moved_at = now, None
+            self._counted_at, self._recount = now, None
             self._usage.served += 1
             self._usage.ticket = self._usage.since = self._usage.until = None
         return refusal
@@ -293,86 +293,90 @@ class Throttle:
         return make_ticket(job.id, self._asked_at + timedelta(minutes=minutes))
 
     def _move_unit(self, counted_at: datetime) -> None:
-        """Count the unit of a late start from now, so that it does not expire before the service's own count."""
-        now = self._services.clock.now()
-        # If a move has made the step late again, allow for the time that this one takes.
-        lead = 2 * (now - self._moved_at) if self._moved_at else timedelta(0)
-        old, new = self._limit.list_slices(counted_at), self._limit.list_slices(now + lead)
-        moves = [
-            ((*source, -1), (*target, 1)) for source, target in zip(old, new, strict=True) if source != target
-        ]
-        if moves:
-            self._attempt.write(self._services.storage.debit_counters, list(chain(*moves)))
-        shortest = timedelta(seconds=min(quota.period_s for quota in self._limit.quotas))
-        may_be_reused = self._services.clock.now() - counted_at >= shortest
-        if may_be_reused:  # The call must ask again, and would otherwise use two units of each quota.
-            self._attempt.write(self._services.storage.debit_counters, [(*row, -1) for row in new])
-        self._counted_at = None if may_be_reused else now + lead
-        self._moved_at = now
+        """Count the unit of a late start from now, or give it back if another call may have used it. This blocks."""
+        clock, debit = self._services.clock, self._services.storage.debit_counters
+        recount = self._recount = Recount(self._rates, clock.now(), self._recount)
+        recount.move(1, counted_at, self._limit.list_slices)
+        if debits := recount.list_debits():
+            self._attempt.write(debit, debits)
+        self._counted_at = recount.counted_at
+        if clock.now() >= recount.expires_at:
+            self._attempt.write(debit, [(*row, -1) for row in self._limit.list_slices(recount.counted_at)])
+            self._counted_at = None
 
     def _plan_wait(self, refusal: Refusal) -> StepWait | None:
-        now, usage = self._services.clock.now(), self._usage
+        """Park, or return the wait in place. Return ``None`` to continue at once."""
+        now = self._services.clock.now()
         until = refusal.find_room(self._limit, 1, now)
-        # With many callers, those that have had their turn must be the first to park.
-        is_in_turn = usage.has_turn and usage.served < self._count_turn_units()
-        max_wait = 2 * self._max_wait if is_in_turn and refusal.ahead else self._max_wait
-        is_woken = usage.ticket is not None
+        is_woken = self._usage.ticket is not None
         is_early = is_woken and until - now <= LEAD and not self._services.skips_backoffs
         must_stay = is_early or self._must_stay()
-        is_long_pause = refusal.paused_until > to_ms(now + max_wait) and not is_early
-        is_long = until - now > max_wait or now - self._asked_at > 2 * self._max_wait
-        if is_long_pause or (is_long and not must_stay):
+        if not is_early and self._is_long(refusal, until, now, must_stay=must_stay):
             self._park()
         if self._services.skips_backoffs:
             self._is_exempt = True
             return None
-        ticket = self._ticket
-        if usage.ticket is not None and refusal.ahead:
-            ticket = make_ticket(self._attempt.run.job.id, get_ticket_time(usage.ticket) - HEAD_START)
-        elif not (is_woken or must_stay):
-            if self._must_give_way(is_in_turn):
-                self._park()
-            ticket = self._make_ticket()
+        if not (is_woken or must_stay) and self._must_give_way():
+            self._park()
+        ticket = self._choose_ticket(refusal, must_stay=must_stay)
         if ticket != self._ticket:
-            with self._attempt.run.engine():
-                self._attempt.write(self._services.storage.drop_step_ticket, self._limit, self._ticket)
-            self._ticket = ticket
+            self._replaced_ticket, self._ticket = self._ticket, ticket
             return None
-        hold = Hold(can_park=not must_stay, served=usage.served, since=get_ticket_time(self._ticket))
+        hold = Hold(can_park=not must_stay, served=self._usage.served, since=get_ticket_time(self._ticket))
         return StepWait(self._attempt, min(until, now + RENEWAL), hold)
 
-    def _must_give_way(self, is_in_turn: bool) -> bool:
+    def _is_long(self, refusal: Refusal, until: datetime, now: datetime, *, must_stay: bool) -> bool:
+        """Return whether a wait is too long to spend in place. For a call that must stay, only a pause can be."""
+        # With many callers, those that have used their grant must be the first to park.
+        max_wait = 2 * self._max_wait if refusal.ahead and self._is_in_grant() else self._max_wait
+        if must_stay:
+            return refusal.paused_until > to_ms(now + max_wait)
+        return until - now > max_wait or now - self._asked_at > 2 * self._max_wait
+
+    def _choose_ticket(self, refusal: Refusal, *, must_stay: bool) -> int:
+        if (woken := self._usage.ticket) is None:
+            return self._ticket if must_stay else self._make_ticket()
+        ahead = make_ticket(self._attempt.run.job.id, get_ticket_time(woken) - HEAD_START)
+        return ahead if refusal.ahead else self._ticket
+
+    def _must_give_way(self) -> bool:
         """Return whether a job in the line comes before this one. This blocks."""
         with self._attempt.run.engine():
             first = self._attempt.steps.retry(partial(self._services.storage.list_first_waiters, self._limit))
         key_hash, queues = self._limit.key_hash, self._services.queues.paused_everywhere
         paused = {step_lines.get_queue_prefix(key_hash, queue) for queue in queues}
         first = [name for name in first if name[:QUEUE_END] not in paused]
-        lane = self._get_lane()
+        group = self._get_group()
         self._usage.is_line_empty = not first
         for name in first:
-            if name[:QUEUE_END] == lane[:QUEUE_END]:
-                comes_first = name[:PRIORITY_END] < lane[:PRIORITY_END]
+            if name[:QUEUE_END] == group[:QUEUE_END]:
+                comes_first = name[:PRIORITY_END] < group[:PRIORITY_END]
             else:
                 comes_first = self._usage.served >= self._limit.allowed
-            if comes_first or not is_in_turn:
+            if comes_first or not self._is_in_grant():
                 return True
         return False
 
-    def _get_lane(self) -> str:
+    def _get_group(self) -> str:
+        """Return the job's group in the line. One that was woken in vain, as by a pause, keeps its tenant's turn."""
         job = self._attempt.run.job
-        limits = self._services.queues.get_limits(job.queue)
-        partition = limits.partition if limits.fair else None
+        partition = self._services.queues.get_limits(job.queue).partition
         tenant = partition.get_key(getattr(job, partition.column)) if partition else ""
-        return step_lines.get_lane(self._limit.key_hash, job.queue, job.priority, tenant)
+        was_woken = self._usage.ticket is not None
+        return step_lines.get_group(
+            self._limit.key_hash, job.queue, job.priority, tenant, was_woken=was_woken
+        )
+
+    def _is_in_grant(self) -> bool:
+        return self._usage.has_grant and self._usage.served < self._count_grant_units()
 
     def _must_stay(self) -> bool:
         """Return whether parking would repeat work, which might use up the limit again in every run."""
         is_in_limited_step = not self._usage.calls.isdisjoint(self._parents)
         return is_in_limited_step or self._attempt.steps.find_uncommitted() is not None
 
-    def _count_turn_units(self) -> int:
-        """Return the length of a turn: at most one period's calls if the job cannot wait a period in place."""
+    def _count_grant_units(self) -> int:
+        """Return the calls in a grant: at most one period's calls if the job cannot wait a period in place."""
         calls = len(self._usage.calls)
         units = min(calls, math.isqrt(4 * calls))
         return units if self._limit.cycle <= self._max_wait else min(units, self._limit.allowed)
@@ -385,14 +389,14 @@ class Throttle:
         room_at = self._refusal.without_tickets().find_room(limit, 1, now)
         retry_at = max(room_at, now + RENEWAL)
         # A job that comes from a sleep or a signal may make only one call before its next wait.
-        units = self._count_turn_units() if usage.served or usage.has_turn else 1
+        units = self._count_grant_units() if usage.served or usage.has_grant else 1
         with self._attempt.run.engine():
             if usage.until is None or usage.until <= retry_at:
                 usage.until = from_ms(to_ms(self._find_fallback(now - since, retry_at, units)))
                 self._record_place(since, usage.until)
-        name = step_lines.get_waiter_name(self._get_lane(), since, self._attempt.run.job.id)
+        name = step_lines.get_waiter_name(self._get_group(), since, self._attempt.run.job.id)
         usage.place = _Place(usage.until, retry_at, limit, name, units, self._ticket)
-        usage.has_turn, usage.served, usage.ticket = False, 0, None
+        usage.has_grant, usage.served, usage.ticket = False, 0, None
         raise Throttled(usage.until, retry_at)
 
     def _find_fallback(self, waited: timedelta, retry_at: datetime, units: int) -> datetime:
@@ -407,7 +411,7 @@ class Throttle:
         steps, number = self._attempt.steps, 1
         while f"{THROTTLED}{self._call}:{number}" in steps.history.steps:
             number += 1
-        # A worker of 1.2 reads all but "since", and books a new turn because it does not know the booking.
+        # A worker of 1.2 reads all but "since", and books a new time because it does not know the booking.
         place = {
             "rate": self._limit.name,
             "booking": self._limit.identity,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 
@@ -12,11 +12,11 @@ from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import JSON, Job, Lease
 from django_belay.contract.names import job_scope
-from django_belay.exceptions import Contended
+from django_belay.exceptions import Contended, StorageError
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import Refusal, StepLimit, join_refusals
+from django_belay.records.step_limits import Refusal, StepLimit
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -88,25 +88,25 @@ class OlderOwnerFallbacks(JournalOperations):
             return False  # The job parks, and its next claim is counted.
 
     def take_step_unit(
-        self, limit: StepLimit, ticket: int, *, lifetime_s: int, now: datetime
+        self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
     ) -> Refusal | None:
-        try:
-            if limit.others:
-                return join_refusals(self.take_step_units(limit, ticket, lifetime_s=lifetime_s, now=now))
-            return super().take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
-        except UnknownOperation:
-            _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
-            return Refusal(slices=[], ahead=0, paused_until=to_ms(now + timedelta(seconds=30)))
+        with suppress(UnknownOperation):
+            return super().take_step_unit(limit, ticket, lifetime_s=lifetime_s, replaces=replaces, now=now)
+        if not limit.others:
+            with suppress(UnknownOperation):  # A replaced ticket expires within seconds.
+                found = self.take_single_unit(limit, ticket, lifetime_s=lifetime_s, now=now)
+                return None if found is None else Refusal(**asdict(found))
+        _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
+        paused_until = to_ms(now + timedelta(seconds=30))
+        return Refusal(slices=[], ahead=0, paused_until=paused_until, others=tuple([] for _ in limit.others))
 
-    def has_step_ticket(self, limit: StepLimit, ticket: int) -> bool:
+    def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         try:
-            return super().has_step_ticket(limit, ticket)
+            return super().lift_step_pauses(prefix, now=now)
         except UnknownOperation:
-            return False
-
-    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
-        with suppress(UnknownOperation):  # It expires within seconds.
-            super().drop_step_ticket(limit, ticket, now=now)
+            raise StorageError(
+                "The journal's owner runs an earlier release, which cannot lift a pause. Restart the owner."
+            ) from None
 
     def book_without_line(
         self,
@@ -127,10 +127,14 @@ class OlderOwnerFallbacks(JournalOperations):
         return earliest  # The owner cannot count this limit at all.
 
     def join_step_line(
-        self, limit: StepLimit, name: str, waiter: JSON, *, ticket: int, now: datetime
+        self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
         with suppress(UnknownOperation):  # The job has parked until the time that it booked.
             super().join_step_line(limit, name, waiter, ticket=ticket, now=now)
+
+    def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
+        with suppress(UnknownOperation):
+            super().make_step_line_due(limit, now=now)
 
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
         try:
@@ -139,10 +143,10 @@ class OlderOwnerFallbacks(JournalOperations):
             return []
 
     def list_step_lines(
-        self, quotas: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None
     ) -> list[tuple[str, str, str]]:
         try:
-            return super().list_step_lines(quotas, due_at=due_at)
+            return super().list_step_lines(signatures, due_at=due_at)
         except UnknownOperation:
             return []
 

@@ -373,7 +373,7 @@ class ClaimOperations(Operations):
         for key, row in txn.table("rate"):
             start = row["window_start"]
             if row["bucket"].startswith(TICKET):
-                start = get_ticket_expiry_ms(start, max(row["count"], 0))
+                start = get_ticket_expiry_ms(start)
             buckets[row["bucket"]].append((start, key))
         old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
         expired_before = slices.get_prune_cutoff(older_than)

@@ -26,11 +26,13 @@ from django_belay.records import cancel_requests, resumption
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.reserved import (
     FORCED_TIMEOUT,
+    IN_LINE,
     RESCHEDULED,
     RETRY,
     RETRYING_SCOPE,
 )
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
+from django_belay.records.step_lines import is_same_time
 from django_belay.storage.base.control import Controlled
 from django_belay.storage.journal.legacy.actions import ReleasedActions
 
@@ -41,6 +43,7 @@ from .operations import Operations
 from .row import Row, check_numbers, row_to_job
 from .signals import delete_signal
 from .steps import to_run_status, to_step
+from .timestamps import to_datetime
 from .transaction import Transaction
 
 
@@ -133,6 +136,8 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
             transitions.write_signal(txn, names.job_scope(row["id"]), RESCHEDULED, payload)
         if row["state"] == "awaiting":
             transitions.write_signal(txn, names.job_scope(row["id"]), FORCED_TIMEOUT, payload)
+    if columns.is_move and _is_in_line(txn, row):
+        updated["ready_at"] = min(row["ready_at"] or 0, txn.now_ms)
     if columns.queue is not None:
         updated["queue"] = columns.queue
     if columns.priority is not None:
@@ -140,6 +145,12 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
         check_numbers(updated)
     if columns.should_notify(updated["state"], txn.now):
         txn.queues_due.add(updated["queue"])
+
+
+def _is_in_line(txn: Transaction, row: Row) -> bool:
+    """Return whether a job still has the ``ready_at`` that the line of a step's rate limit gave it."""
+    notice = txn.table_row("signals", transitions.signal_key(names.job_scope(row["id"]), IN_LINE))
+    return notice is not None and is_same_time(to_datetime(row["ready_at"] or 0), notice["payload"]["until"])
 
 
 def _transition(txn: Transaction, row: Row, action: Transition) -> None:

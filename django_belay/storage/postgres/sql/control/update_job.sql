@@ -6,7 +6,11 @@ WITH job AS (
 ), changed AS (
   UPDATE belay_jobs AS j
      SET state = COALESCE(%(state)s::text, j.state),
-         ready_at = COALESCE(%(ready_at)s::timestamptz, j.ready_at),
+         ready_at = CASE WHEN %(is_move)s::boolean AND abs(floor(extract(epoch FROM j.ready_at) * 1000) - (
+                           SELECT (s.payload ->> 'until')::bigint FROM belay_signals AS s
+                            WHERE s.scope = 'job:' || job.id AND s.name = '$in_line')) <= 1
+                         THEN least(j.ready_at, %(now)s::timestamptz)
+                         ELSE COALESCE(%(ready_at)s::timestamptz, j.ready_at) END,
          queue = COALESCE(%(queue)s::text, j.queue),
          priority = COALESCE(%(priority)s::int, j.priority),
          await_scope = CASE WHEN job.keeps_wait THEN j.await_scope END,

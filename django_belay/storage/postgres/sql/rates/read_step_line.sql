@@ -1,2 +1,3 @@
 -- read_step_line · belay_signals primary key
-SELECT s.payload FROM belay_signals AS s WHERE s.scope = %(line_scope)s::text AND s.name = %(line)s::text
+WITH {step_line}
+SELECT payload FROM line

@@ -11,11 +11,11 @@ WITH RECURSIVE heads AS (
                    ORDER BY s.name LIMIT 1) AS f
    WHERE h.number < %(groups)s::int
 )
-SELECT w.name, w.payload, j.state, j.ready_at, j.leased_by, j.queue
+SELECT w.name, w.payload, j.state, j.ready_at, j.leased_by, COALESCE(j.queue, ''), COALESCE(j.priority, 0)
   FROM heads AS h
  CROSS JOIN LATERAL (SELECT s.name, s.payload FROM belay_signals AS s, generate_series(1, (SELECT 1))
                       WHERE s.scope = (SELECT %(scope)s::text) AND s.name >= h.name AND s.name <= h.last
                       ORDER BY s.name LIMIT (SELECT %(depth)s::int)) AS w
-  LEFT JOIN LATERAL (SELECT j.state, j.ready_at, j.leased_by, j.queue FROM belay_jobs AS j
+  LEFT JOIN LATERAL (SELECT j.state, j.ready_at, j.leased_by, j.queue, j.priority FROM belay_jobs AS j
                       WHERE j.id = right(w.name, 19)::bigint LIMIT 1) AS j ON true
  ORDER BY w.name

@@ -15,11 +15,7 @@ WITH quotas AS MATERIALIZED (
                     ORDER BY r.window_start LIMIT (SELECT NULL::int)) AS r
          ) AS s
 ),
-tickets AS MATERIALIZED (
-  SELECT r.window_start, r.count FROM belay_rate AS r, generate_series(1, (SELECT 1))
-   WHERE r.bucket = (SELECT %(ticket_bucket)s::text) AND r.window_start < (SELECT %(ticket)s::bigint)
-   ORDER BY r.window_start LIMIT (SELECT NULL::int)
-),
+{tickets},
 pause AS MATERIALIZED (
   SELECT r.window_start FROM belay_rate AS r, generate_series(1, (SELECT 1))
    WHERE r.bucket = (SELECT %(pause_bucket)s::text) AND r.window_start > (SELECT %(now_ms)s::bigint)
@@ -28,7 +24,8 @@ pause AS MATERIALIZED (
 refusal AS MATERIALIZED (
   SELECT s.ahead, s.paused_until
     FROM (SELECT (SELECT min(allowed - used) FROM quotas) AS free,
-                 (SELECT count(*) FROM tickets AS r WHERE {ticket_expiry} > %(now_ms)s::bigint) AS ahead,
+                 (SELECT count(*) FROM tickets
+                   WHERE ticket < (SELECT %(ticket)s::bigint) AND ticket <> (SELECT %(replaces)s::bigint)) AS ahead,
                  COALESCE((SELECT window_start FROM pause), 0) AS paused_until) AS s
    WHERE s.paused_until > 0 OR s.ahead >= s.free
 ),
@@ -36,14 +33,16 @@ debit AS (
   SELECT bucket, slice AS window_start, 1::bigint AS amount FROM quotas WHERE NOT EXISTS (TABLE refusal)
 ),
 debited AS ({debit}),
-served AS (
+dropped AS (
   DELETE FROM belay_rate AS r
-   WHERE r.bucket = (SELECT %(ticket_bucket)s::text) AND r.window_start = (SELECT %(ticket)s::bigint)
-     AND NOT EXISTS (TABLE refusal)
+   WHERE r.ctid = ANY (ARRAY (
+           SELECT tid FROM tickets
+            WHERE ticket IN ((SELECT %(ticket)s::bigint), (SELECT %(replaces)s::bigint))
+              AND (window_start <> (SELECT %(ticket_key)s::bigint) OR NOT EXISTS (TABLE refusal))))
 ),
 waiting AS (
   INSERT INTO belay_rate (bucket, window_start, count)
-  SELECT %(ticket_bucket)s::text, %(ticket)s::bigint, %(lifetime_s)s::int FROM refusal
+  SELECT %(ticket_bucket)s::text, %(ticket_key)s::bigint, %(lifetime_s)s::int FROM refusal
   ON CONFLICT (bucket, window_start) DO UPDATE SET count = excluded.count
 )
 SELECT q.expiries, q.counts, f.ahead, f.paused_until FROM refusal AS f, quotas AS q ORDER BY q.position

@@ -1,10 +1,13 @@
 -- wake_step_waiters · the primary keys of belay_jobs, belay_rate and belay_signals
 -- Write the result of a search (storage.base.waking), and return the queues of the woken jobs.
+-- A null state deletes the line.
 -- A job that is locked or has changed since it was read keeps its waiter, for the next search.
-WITH wakes AS MATERIALIZED (
+WITH {step_line},
+wakes AS MATERIALIZED (
   SELECT j.tid, w.*
     FROM json_to_recordset((SELECT %(wakes)s::json))
-           AS w (id bigint, name text, state text, until timestamptz, ready_at timestamptz, ticket bigint, lifetime_s int),
+           AS w (id bigint, name text, state text, until timestamptz, ready_at timestamptz,
+                 ticket_key bigint, lifetime_s int, notice jsonb),
          LATERAL (SELECT j.ctid AS tid FROM belay_jobs AS j
                    WHERE j.id = w.id AND j.state || '' = w.state AND j.ready_at + interval '0' = w.until
                      FOR NO KEY UPDATE SKIP LOCKED) AS j
@@ -16,20 +19,25 @@ WITH wakes AS MATERIALIZED (
          await_scope = CASE WHEN j.state = 'paused' THEN j.await_scope END,
          await_name = CASE WHEN j.state = 'paused' THEN j.await_name END
     FROM wakes AS w WHERE j.ctid = w.tid
-  RETURNING j.queue, w.name, w.ticket, w.lifetime_s
+  RETURNING j.id, j.queue, j.state, w.name, w.ticket_key, w.lifetime_s, w.notice
 ), tickets AS (
   INSERT INTO belay_rate (bucket, window_start, count)
-  SELECT %(ticket_bucket)s::text, w.ticket, w.lifetime_s FROM woken AS w WHERE w.ticket IS NOT NULL
+  SELECT %(ticket_bucket)s::text, w.ticket_key, w.lifetime_s FROM woken AS w WHERE w.ticket_key IS NOT NULL
   ON CONFLICT (bucket, window_start) DO UPDATE SET count = excluded.count
+), notices AS (
+  INSERT INTO belay_signals (scope, name, payload, inserted_at)
+  SELECT 'job:' || w.id, %(in_line)s::text, w.notice, %(now)s::timestamptz FROM woken AS w WHERE w.ticket_key IS NOT NULL
+  ON CONFLICT (scope, name) DO UPDATE SET payload = excluded.payload
 ), gone AS MATERIALIZED (
   SELECT s.tid FROM unnest(%(stale)s::text[] || ARRAY (SELECT w.name FROM woken AS w)) AS n (name),
          LATERAL (SELECT s.ctid AS tid FROM belay_signals AS s
                    WHERE s.scope = (SELECT %(scope)s::text) AND s.name = n.name LIMIT 1) AS s
+  UNION ALL
+  SELECT tid FROM line WHERE (SELECT %(state)s::jsonb) IS NULL
 ), deleted AS (
   DELETE FROM belay_signals AS s WHERE s.ctid = ANY (ARRAY (TABLE gone))
 ), state AS (
-  INSERT INTO belay_signals (scope, name, payload, inserted_at)
-  VALUES (%(line_scope)s::text, %(line)s::text, %(state)s::jsonb, %(now)s::timestamptz)
-  ON CONFLICT (scope, name) DO UPDATE SET payload = excluded.payload, inserted_at = excluded.inserted_at
+  UPDATE belay_signals AS s SET payload = %(state)s::jsonb
+   WHERE s.ctid = (SELECT tid FROM line WHERE (SELECT %(state)s::jsonb) IS NOT NULL)
 )
-SELECT DISTINCT w.queue FROM woken AS w WHERE w.ticket IS NOT NULL
+SELECT DISTINCT w.queue FROM woken AS w WHERE w.state <> 'paused'

@@ -14,7 +14,7 @@ WITH old AS (
 expired AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
    WHERE r.bucket ^@ ANY(%(prefixes)s::text[])
-     AND CASE WHEN r.bucket ^@ %(ticket_prefix)s::text THEN {ticket_expiry}
+     AND CASE WHEN r.bucket ^@ %(ticket_prefix)s::text THEN r.window_start / 1000
               ELSE r.window_start END < %(expired_before)s::bigint
    LIMIT 200000
      FOR UPDATE SKIP LOCKED

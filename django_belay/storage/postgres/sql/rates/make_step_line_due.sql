@@ -1,0 +1,17 @@
+-- make_step_line_due · belay_signals primary key
+-- Lower a line's "due" and floors to those in a new state, or store that state. The caller holds the line's lock.
+WITH {step_line},
+lowered AS (
+  SELECT line.tid, line.payload AS old, line.payload || jsonb_build_object(
+           'due', least(line.payload -> 'due', new.state -> 'due'),
+           'floors', (line.payload -> 'floors') || COALESCE((
+             SELECT jsonb_object_agg(f.key, least(f.value, line.payload -> 'floors' ->> f.key))
+               FROM jsonb_each_text(new.state -> 'floors') AS f), jsonb_build_object())) AS payload
+    FROM line, (SELECT %(state)s::jsonb AS state) AS new
+), updated AS (
+  UPDATE belay_signals AS s SET payload = (SELECT payload FROM lowered)
+   WHERE s.ctid = (SELECT tid FROM lowered WHERE payload <> old)
+)
+INSERT INTO belay_signals (scope, name, payload, inserted_at)
+SELECT %(line_scope)s::text, %(line)s::text, %(state)s::jsonb, %(now)s::timestamptz WHERE NOT EXISTS (TABLE line)
+RETURNING name
