@@ -48,9 +48,8 @@ FAILURE_MODES_HEAD = f"""# Failure modes
 
 {NOTICE}
 
-This page lists situations that commonly cause trouble in job queues, and how django_belay handles them.
-`tests/failure_modes.toml` names the tests that reproduce each one. Entries about database servers, tables
-and locks apply only to the PostgreSQL backend. For the remaining risks, see [Guarantees](../explanation/guarantees.md).
+This page adds to the [guarantees](../explanation/guarantees.md) and the guides. `tests/failure_modes.toml` also has the situations that
+those describe, and names the tests that reproduce each one. Entries about database servers, tables and locks apply only to PostgreSQL.
 """
 
 RECORDS_HEAD = f"""# Stored records
@@ -60,7 +59,7 @@ RECORDS_HEAD = f"""# Stored records
 django_belay keeps its own records in the `belay_*` tables under reserved names. Use this page to identify one
 that you see in a query or an export, and don't write them yourself. An export copies them with their tables.
 
-A record is kept while its job exists, unless its table says otherwise. *Hidden* means that lists omit it, and
+A record is kept while its job exists, unless its group says otherwise. *Hidden* means that lists omit it, and
 *not forked* that a fork omits it or writes its own.
 """
 #: The heading and the introduction for each place that holds records.
@@ -68,7 +67,7 @@ PLACES = {
     Place.STEP: ("Steps", "Names in `belay_steps`. Erasing a job replaces their values."),
     Place.SIGNAL: (
         "Signals",
-        "Names in `belay_signals`. Those marked *Its job exists* are deleted with the job. The others are kept for at least\n"
+        "Names in `belay_signals`. Those kept while their job exists are deleted with it. The others are kept for at least\n"
         "`SIGNAL_TTL` after their last write. Erasing a job deletes the signals in its scope, and a fork copies none.",
     ),
     Place.SCOPE: ("Signal scopes", "Scopes in `belay_signals` that hold other data."),
@@ -270,7 +269,7 @@ def failure_modes_page() -> str:
     topics = tomllib.loads((DOCS.parent / "tests" / "failure_modes.toml").read_text(encoding="utf-8"))
     lines = [FAILURE_MODES_HEAD]
     for topic, modes in topics.items():
-        rows = [f"| {mode['situation']} | {mode['behavior']} |" for mode in modes]
+        rows = [f"| {mode['situation']} | {mode['behavior']} |" for mode in modes if "in_manual" not in mode]
         lines += [f"## {topic}\n", "| Situation | Behavior |", "|---|---|", *rows, ""]
     return "\n".join(lines)
 
@@ -280,13 +279,16 @@ def records_page() -> str:
     for place in Place:
         title, introduction = PLACES[place]
         records = [record for record in RECORDS if record.place is place]
-        width = 2 if all(record.lifetime is Lifetime.JOB for record in records) else 3
-        rows = [("Name", "Purpose", "Kept while")]
-        for record in records:
-            purpose = " ".join([record.purpose, *(NOTES[one] for one in record.traits if one in NOTES)])
-            rows.append((f"`{record.pattern}`", purpose, record.lifetime.value))
-        header, *body = (f"| {' | '.join(row[:width])} |" for row in rows)
-        lines += [f"## {title}\n", f"{introduction}\n", header, "|---" * width + "|", *body, ""]
+        lifetimes = [lifetime for lifetime in Lifetime if any(one.lifetime is lifetime for one in records)]
+        lines += [f"## {title}\n", f"{introduction}\n"]
+        for lifetime in lifetimes:
+            if lifetimes != [Lifetime.JOB]:
+                lines.append(f"**Kept while:** {lifetime.value}.\n")
+            for record in records:
+                if record.lifetime is lifetime:
+                    notes = (NOTES[one] for one in record.traits if one in NOTES)
+                    lines.append(" ".join([f"* `{record.pattern}`:", record.purpose, *notes]))
+            lines.append("")
     return "\n".join(lines)
 
 
