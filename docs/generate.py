@@ -48,8 +48,8 @@ FAILURE_MODES_HEAD = f"""# Failure modes
 
 {NOTICE}
 
-This page adds to the [guarantees](../explanation/guarantees.md) and the guides. `tests/failure_modes.toml` also has the situations that
-those describe, and names the tests that reproduce each one. Entries about database servers, tables and locks apply only to PostgreSQL.
+This page adds to the [guarantees](../explanation/guarantees.md). `tests/failure_modes.toml` also has the situations that other pages
+describe, and names the tests that reproduce each one. Entries about database servers, tables and locks apply only to PostgreSQL.
 """
 
 RECORDS_HEAD = f"""# Stored records
@@ -267,11 +267,9 @@ def _tree(cls: type[BaseException], module: str, depth: int) -> Iterator[str]:
 
 def failure_modes_page() -> str:
     topics = tomllib.loads((DOCS.parent / "tests" / "failure_modes.toml").read_text(encoding="utf-8"))
-    lines = [FAILURE_MODES_HEAD]
-    for topic, modes in topics.items():
-        rows = [f"| {mode['situation']} | {mode['behavior']} |" for mode in modes if "in_manual" not in mode]
-        lines += [f"## {topic}\n", "| Situation | Behavior |", "|---|---|", *rows, ""]
-    return "\n".join(lines)
+    modes = [mode for modes in topics.values() for mode in modes if "in_manual" not in mode]
+    rows = [f"| {mode['situation']} | {mode['behavior']} |" for mode in modes]
+    return "\n".join([FAILURE_MODES_HEAD, "| Situation | Behavior |", "|---|---|", *rows, ""])
 
 
 def records_page() -> str:

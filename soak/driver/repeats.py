@@ -1,4 +1,13 @@
-"""Match each repeated step or job execution with a fault that hit the worker of the execution before it."""
+"""Match each repeated step or job execution with a fault that hit the worker of the execution before it.
+
+- A kill hits one worker. So does ``SIGTERM``, or a kill of the supervisor, but only if the worker is still running
+  after ``SHUTDOWN_GRACE``. A job that kills its own process hits only that process.
+- A fault of PostgreSQL or of the network hits all workers while it lasts. Half-open connections hit the workers that
+  had them.
+- The loss of the journal's owner explains a repeat only if the job timed out and there was no owner for at least half
+  of the run.
+- A slow network explains no repeat.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,24 @@
 """Event v2: schedule and job result records (record types 7 to 13, schema 2).
 
-Schedule records name jobs by hexadecimal text. The first release of django-belay used raw bytes instead,
-and that form can still be read.
+Every schedule record has the keys ``at``, ``schedule_id`` and ``expected_revision``, which is the schedule's current
+revision, or 0 for a new schedule. Job IDs are 32 lowercase hexadecimal digits. The types add these keys:
+
+- 7 has ``definition`` and ``next_at``. It replaces the schedule.
+- 8 has ``due_at`` and ``next_at``. It advances a schedule that is due at ``due_at`` and isn't cancelled.
+- 9 has none. It cancels the schedule.
+- 11 is like 8, with ``active_job_id``. It also adds the job to the active jobs, and removes finished ones.
+- 12 sets ``active_job_id``, ``cancelled_at``, ``definition``, ``last_at``, ``next_at``, ``registered_at`` and
+  ``revision``.
+- 13 is like 12, with ``active_job_ids`` (ascending) and ``membership_complete``.
+
+The new revision is the record's sequence number for types 7 to 9, and otherwise ``expected_revision`` + 1. The
+exception is compaction, which writes each schedule as a new one with its existing ``revision``.
+
+The first release of django-belay wrote raw job IDs, no ``active_job_id`` in type 13, and the previous revision plus 1
+for types 7 to 9. That form can still be read, and compaction converts it.
+
+A result record (type 10) needs a completed job with the expected revision. It replaces any earlier result, and doesn't
+change the revision.
 """
 
 from __future__ import annotations
