@@ -24,7 +24,6 @@ from django_belay.queries.last_error import ErrorSummary, FailureKey
 from django_belay.queries.retrying import current_errors
 from django_belay.records import resumption
 from django_belay.records.erasure import ERASED
-from django_belay.records.handled_error import find_handled_error
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import CHILD_FAILURES
 from django_belay.records.step_history import unwrap
@@ -314,7 +313,7 @@ def _can_retry(action: Retry, job: Any) -> bool:
     steps = client.get_steps(job.id)
     if job.state not in Retry.states or job.input == ERASED:
         return False
-    if not {step.name for step in steps}.isdisjoint(resumption.list_blocking(action)):
-        return False
-    handled = find_handled_error(job, resumption.without_marker(steps))
-    return (handled is None or handled.can_force) and not resumption.find_obstacle(steps, get_state)
+    names = {step.name for step in steps}
+    return not resumption.find_refusal(
+        action, job.id, names, read_steps=lambda: steps, get_state=get_state, job=job
+    )

@@ -65,6 +65,8 @@ MAX_NAME_LOOKUPS: Final = 200
 MAX_LISTED: Final = 20
 #: The number of failed descendants that are checked before a retry of them all is offered.
 MAX_CHECKED: Final = 200
+#: The retry that passes over every marker that any retry can.
+RESUME: Final = Retry(force=True, after_compensations=True)
 
 #: The signals that a run writes to its own job's scope.
 _OWN_SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
@@ -252,13 +254,22 @@ class JobFacts:
         jobs = self.jobs.filter(unique_key__in=[abort.key, abort.abort_key]).only("state", "unique_key")
         return list(with_display_state(jobs)) if self.job.is_finished else []
 
+    def can_retry(self, action: Retry) -> bool:
+        """Return whether the job's state and history allow a retry with these options."""
+        return self.job.state in Retry.states and not self._find_refusal(action, self.job)
+
     @cached_property
     def can_resume(self) -> bool:
-        """Whether the job's compensations have run, and allow it to continue if they undid nothing."""
-        if self.markers - {cleanup.UNDONE} != {cleanup.COMPENSATING}:
-            return False
-        states = {job.unique_key: job.state for job in self.cleanup_jobs}
-        return resumption.find_obstacle(self.history, states.get) is None
+        """Whether the job's compensations have run and allow it to continue, whatever its exception handler did."""
+        return cleanup.COMPENSATING in self.markers and not self._find_refusal(RESUME, None)
+
+    def _find_refusal(self, action: Retry, job: Any) -> str | None:
+        def get_state(key: str) -> str | None:
+            return next((other.state for other in self.cleanup_jobs if other.unique_key == key), None)
+
+        return resumption.find_refusal(
+            action, self.job.pk, self.markers, read_steps=lambda: self.history, get_state=get_state, job=job
+        )
 
     @cached_property
     def failed_descendants(self) -> Sequence[Any]:

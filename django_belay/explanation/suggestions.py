@@ -8,13 +8,13 @@ from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.queries.mismatches import is_mismatched
-from django_belay.records.cleanup import REPLACED
+from django_belay.records.cleanup import COMPENSATING, REPLACED, UNDONE
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.shared_budget import shares_budget
 
 from .advice import Advice, Suggestion
-from .facts import JobFacts, is_over_budget
+from .facts import RESUME, JobFacts, is_over_budget
 from .mismatches import advise_mismatched
 from .recovery import Recovery
 from .relatives import advise_stopped, point_to_fork
@@ -52,17 +52,16 @@ def has_effect(facts: JobFacts, action: str) -> bool:
         return bool(facts.children.total or job.is_continuation or job.has_continued)
     if job.is_erased:
         return False
-    can_retry = job.state in Retry.states and not facts.markers
     match action:
         case "retry":
-            return can_retry
+            return facts.can_retry(Retry())
         case "retry_force":
-            return bool(facts.handled and facts.handled.can_force)
+            return UNDONE in facts.markers and facts.can_retry(Retry(force=True))
         case "retry_compensated":
-            return facts.can_resume
+            return COMPENSATING in facts.markers and facts.can_retry(RESUME)
         case "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
-            return has_budget and (can_retry or (is_over_budget(job) and shares_budget(job)))
+            return has_budget and (facts.can_retry(Retry()) or (is_over_budget(job) and shares_budget(job)))
         case "run_now":
             is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= facts.now)
             if job.display_state == "scheduled" and job.started_at and find_awaited_rate(job):

@@ -1,23 +1,76 @@
-"""Decide whether a job can continue after its compensations, if a person says that they undid nothing.
+"""Decide whether a job that has stopped can be retried.
 
-The retry renames the ``COMPENSATING`` step and leaves the declarations, so they run again if the job is aborted again.
+A retry keeps the job's finished steps, so it is wrong if something may have undone their work. These markers show that:
+
+- ``STARTED`` and ``REPLACED``: its cleanup has run, or a fork has taken over. No retry is possible.
+- ``UNDONE``: its exception handler made durable calls. ``force`` passes over it, if the failed work would run again.
+- ``COMPENSATING``: its compensations have started. ``after_compensations`` passes over it, once they have finished.
+
+With either option, a person says that nothing was undone. The retry renames the marker and leaves the declarations,
+so the compensations run again if the job is aborted again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from django_belay.contract.actions import Retry
-from django_belay.contract.job import Step
+from django_belay.contract.job import Job, Step
 from django_belay.records.cleanup import COMPENSATING, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import find_undone_step, list_compensations
+from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import CLEANUP, FORCED
 from django_belay.records.shared_compensations import SHARED
 from django_belay.records.step_history import read_value
 
 #: The prefix of a ``COMPENSATING`` step that the job has continued after.
 RESUMED: Final = CLEANUP + "resumed:"
+#: The starts of two reasons to refuse a retry. Journals store the reasons, and ``Controlled.code`` reads their starts.
+UNDONE_REASON: Final = "its work was undone"
+HANDLER_REASON: Final = "its exception handler"
+
+
+def find_refusal(
+    action: Retry,
+    job_id: int,
+    names: Container[str],
+    *,
+    read_steps: Callable[[], Sequence[Step]],
+    get_state: Callable[[str], str | None],
+    job: Job | None = None,
+) -> str | None:
+    """Return why a job's history prevents a retry, or ``None`` if it doesn't.
+
+    Args:
+        names: The names of the job's steps, or at least of those in ``NOT_RESUMABLE``.
+        read_steps: Returns its history. This is called only if ``action`` passes over one of its markers.
+        get_state: Looks up a job by its unique key.
+        job: Its row. The backends omit it, because ``writes.control()`` has called ``find_handler_refusal()``.
+    """
+    renames = get_renames(action)
+    markers = [name for name in NOT_RESUMABLE if name in names]
+    if not markers:
+        return None
+    if any(name not in renames for name in markers):
+        return describe_undone(job_id)
+    if job is not None and UNDONE in markers:
+        refusal = find_handler_refusal(action, job, read_steps())
+        if refusal:
+            return refusal
+    return _find_obstacle(read_steps(), get_state) if COMPENSATING in markers else None
+
+
+def find_handler_refusal(action: Retry, job: Job, steps: Sequence[Step]) -> str | None:
+    """Return why the durable calls of a job's exception handler prevent a retry, and how to finish the job."""
+    handled = find_handled_error(job, without_marker(steps) if action.after_compensations else steps)
+    if handled is None or (action.force and handled.can_force):
+        return None
+    return f"{HANDLER_REASON} {handled.action}. {handled.advise(job.id)} {RETRY_HINT}"
+
+
+def describe_undone(job_id: int) -> str:
+    return f'{UNDONE_REASON}, or may have been. To fork or continue it, see "belay_jobs show {job_id}"'
 
 
 def get_renames(action: Retry) -> dict[str, str]:
@@ -28,14 +81,8 @@ def get_renames(action: Retry) -> dict[str, str]:
     return renames
 
 
-def list_blocking(action: Retry) -> list[str]:
-    """Return the markers that prevent a retry."""
-    renames = get_renames(action)
-    return [name for name in NOT_RESUMABLE if name not in renames]
-
-
-def find_obstacle(steps: Sequence[Step], get_state: Callable[[str], str | None]) -> str | None:
-    """Return why a job cannot continue after its compensations. ``get_state`` looks up a job by its unique key."""
+def _find_obstacle(steps: Sequence[Step], get_state: Callable[[str], str | None]) -> str | None:
+    """Return why a job cannot continue after its compensations."""
     records = {step.name: step for step in steps}
     marker = records.get(COMPENSATING)
     if marker is None:

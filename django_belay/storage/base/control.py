@@ -9,6 +9,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 from django_belay.contract.actions import Action
 from django_belay.contract.state import State
+from django_belay.records.resumption import HANDLER_REASON, UNDONE_REASON, describe_undone
 
 ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "undone", "other"]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
@@ -16,10 +17,8 @@ _REASONS: Final[dict[ReasonCode, str]] = {
     "not_found": "not found",
     "wrong_state": "state is",
     "key_held": "key held by",
-    "undone": "its work was undone",
+    "undone": UNDONE_REASON,
 }
-#: The start of the reason for a job whose exception handler stopped its retries. It shares the code ``"undone"``.
-HANDLER_REASON: Final = "its exception handler"
 SLEEP_REASON: Final = "it is sleeping, and a sleep cannot be shortened"
 
 
@@ -77,10 +76,7 @@ class Controlled:
     @classmethod
     def undone(cls, job_id: int, state: State) -> Controlled:
         """Return the result for a job that cannot be retried because it has begun to undo its work."""
-        reason = (
-            f'{_REASONS["undone"]}, or may have been. To fork or continue it, see "belay_jobs show {job_id}"'
-        )
-        return cls(job_id=job_id, state=state, reason=reason)
+        return cls(job_id=job_id, state=state, reason=describe_undone(job_id))
 
 
 class ControlStorage(Protocol):

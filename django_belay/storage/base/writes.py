@@ -21,14 +21,12 @@ from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.debounce import is_next
-from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
-from django_belay.records.resumption import without_marker
+from django_belay.records.resumption import find_handler_refusal
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
-from django_belay.storage.base.control import HANDLER_REASON
 from django_belay.storage.base.sleeps import reject_sleeping
 
 T = TypeVar("T")
@@ -337,7 +335,7 @@ def _control_rows(
     results = {result.job_id: result for result in rejections}
     allowed = [pk for pk in job_ids if pk not in results]
     for result in storage.control(action, allowed, now=now) if allowed else ():
-        # The backends know only the names of a job's steps, and so give one reason for handlers and cleanups.
+        # The backends, like the journal owners of earlier releases, give one reason for handlers and cleanups.
         results[result.job_id] = result
         if isinstance(action, Retry) and result.code == "undone":
             results[result.job_id] = _reject_handled(storage, result.job_id, action) or result
@@ -361,12 +359,10 @@ def _reject_handled(storage: Storage, job_id: int, action: Retry) -> Controlled 
         job = storage.get_job(job_id)
     except JobNotFound:
         return Controlled.missing(job_id)
-    steps = storage.get_steps(job_id)
-    handled = find_handled_error(job, without_marker(steps) if action.after_compensations else steps)
-    if handled is None or job.state not in Retry.states or (action.force and handled.can_force):
+    if job.state not in Retry.states:
         return None
-    reason = f"{HANDLER_REASON} {handled.action}. {handled.advise(job_id)} {RETRY_HINT}"
-    return Controlled(job_id=job_id, state=job.state, reason=reason)
+    reason = find_handler_refusal(action, job, storage.get_steps(job_id))
+    return Controlled(job_id=job_id, state=job.state, reason=reason) if reason else None
 
 
 def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -12,7 +13,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
 from django_belay.records import cancel_requests, resumption
-from django_belay.records.cleanup import COMPENSATING, NEEDED, NOT_RESUMABLE
+from django_belay.records.cleanup import NEEDED, NOT_RESUMABLE
 from django_belay.records.compensations import DECLARED
 from django_belay.records.lines import must_rejoin
 from django_belay.storage.base.control import Controlled, ControlStorage
@@ -124,7 +125,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             return result
         job = {"job_id": result.job_id}
         stopped = [row[0] for row in transaction.run("find_budget_stopped", job)]
-        stopped = list(set(stopped) - _find_undone(transaction, stopped, Retry()))
+        stopped = list(set(stopped) - _find_refusals(transaction, stopped, Retry()).keys())
         if not (result.done or stopped):
             return result
         transaction.run("set_budget", {**job, "usd_micros": action.usd_micros, "tokens": action.tokens})
@@ -188,45 +189,44 @@ def _find_blocked(
 ) -> Iterator[tuple[int, Controlled]]:
     """Yield the ID and result of each job that cannot be retried although its state allows it."""
     rows = [row for row in rows if row.state in Retry.states]
-    undone = _find_undone(transaction, [row.id for row in rows], action)
-    obstacles = dict(_find_obstacles(transaction, [row.id for row in rows], action))
+    refusals = _find_refusals(transaction, [row.id for row in rows], action)
     for row in rows:
-        if row.id in undone:
-            yield row.id, Controlled.undone(row.id, row.state)
-        elif row.id in obstacles:
-            yield row.id, Controlled(job_id=row.id, state=row.state, reason=obstacles[row.id])
+        if row.id in refusals:
+            yield row.id, Controlled(job_id=row.id, state=row.state, reason=refusals[row.id])
         elif row.unique_mode == "incomplete" and row.unique_key is not None:
             holders = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
             if holders:
                 yield row.id, Controlled.blocked(row.id, row.state, holder_id=holders[0][0])
 
 
-def _find_undone(transaction: Transaction, ids: list[int], action: Retry) -> set[int]:
-    params = {"ids": ids, "names": resumption.list_blocking(action)}
-    return {row[0] for row in transaction.run("find_with_steps", params)} if ids else set()
+def _find_refusals(transaction: Transaction, ids: list[int], action: Retry) -> dict[int, str]:
+    """Return the reason for each job whose history prevents a retry. For most jobs, this takes one query in all."""
 
-
-def _find_obstacles(transaction: Transaction, ids: list[int], action: Retry) -> Iterator[tuple[int, str]]:
-    """Yield the ID of each job that is to continue after its compensations but cannot, and the reason."""
-    if not action.after_compensations:
-        return
+    def read_steps(job_id: int) -> list[Step]:
+        return [from_row(Step, row) for row in transaction.run("get_steps", Pin(job_id, None).params)]
 
     def get_state(key: str) -> str | None:
         rows = transaction.run("find_by_unique_key", {"key": key})
         return Job(*rows[0]).state if rows else None
 
-    for (job_id,) in transaction.run("find_with_steps", {"ids": ids, "names": [COMPENSATING]}):
-        steps = [from_row(Step, row) for row in transaction.run("get_steps", Pin(job_id, None).params)]
-        reason = resumption.find_obstacle(steps, get_state)
-        if reason:
-            yield job_id, reason
+    if not ids:
+        return {}
+    markers: defaultdict[int, set[str]] = defaultdict(set)
+    for job_id, name in transaction.run("find_with_steps", {"ids": ids, "names": list(NOT_RESUMABLE)}):
+        markers[job_id].add(name)
+    reasons = {
+        job_id: resumption.find_refusal(
+            action, job_id, names, read_steps=partial(read_steps, job_id), get_state=get_state
+        )
+        for job_id, names in markers.items()
+    }
+    return {job_id: reason for job_id, reason in reasons.items() if reason}
 
 
 def _exclude_cleanups(action: Retry, transaction: Transaction, ids: list[int]) -> None:
     """Keep the cleanups of jobs from starting until their retry commits. Start over if one has just started."""
     locked = transaction.run("lock_with_steps", {"ids": ids, "names": [NEEDED, DECLARED, *NOT_RESUMABLE]})
-    ids = [row[0] for row in locked]
-    if _find_undone(transaction, ids, action) or any(_find_obstacles(transaction, ids, action)):
+    if _find_refusals(transaction, [row[0] for row in locked], action):
         raise Contended("A job began to undo its work before it could be locked. Retry the operation.")
 
 

@@ -20,6 +20,7 @@ from django_belay.contract.actions import (
     Update,
 )
 from django_belay.contract.error_entry import mark_dismissed
+from django_belay.contract.job import Step
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records import cancel_requests, resumption
@@ -84,9 +85,7 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
-        elif isinstance(action, Retry) and _is_undone(txn, job_id, action):
-            results[job_id] = Controlled.undone(job_id, row["state"])
-        elif isinstance(action, Retry) and (reason := _find_obstacle(txn, job_id, action)):
+        elif isinstance(action, Retry) and (reason := _find_refusal(txn, job_id, action)):
             results[job_id] = Controlled(job_id=job_id, state=row["state"], reason=reason)
         elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
@@ -174,20 +173,16 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
                 txn.put("steps", key, {**step, "name": f"{renames[step['name']]}{step['seq']}"})
 
 
-def _is_undone(txn: Transaction, job_id: int, action: Retry) -> bool:
-    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(resumption.list_blocking(action))
-
-
-def _find_obstacle(txn: Transaction, job_id: int, action: Retry) -> str | None:
-    if not action.after_compensations:
-        return None
+def _find_refusal(txn: Transaction, job_id: int, action: Retry) -> str | None:
+    def read_steps() -> list[Step]:
+        return sorted((to_step(row) for _, row in txn.memory.list_steps(job_id)), key=lambda step: step.seq)
 
     def get_state(key: str) -> str | None:
         pk = txn.indexes.find_retained_key(key)
         return txn.get_state(pk) if pk else None
 
-    steps = (to_step(row) for _, row in txn.memory.list_steps(job_id))
-    return resumption.find_obstacle(sorted(steps, key=lambda step: step.seq), get_state)
+    names = txn.memory.get_step_keys(job_id)
+    return resumption.find_refusal(action, job_id, names, read_steps=read_steps, get_state=get_state)
 
 
 def _take_key(txn: Transaction, row: Row) -> int | None:
@@ -208,7 +203,7 @@ def _set_budget(txn: Transaction, action: Retry, result: Controlled) -> Controll
     failed = (
         txn.get(pk)
         for pk in descendants
-        if txn.get_state(pk) == "failed" and not _is_undone(txn, pk, Retry())
+        if txn.get_state(pk) == "failed" and not _find_refusal(txn, pk, Retry())
     )
     stopped = [child for child in failed if is_stopped_by_ancestor(to_run_status(child), child["errors"])]
     if not (result.done or stopped):
