@@ -33,15 +33,12 @@ from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
-from django_belay.exceptions import ConfigurationError, JobNotFound, SchemaMissing
-from django_belay.records import replacement
-from django_belay.records.cleanup import COMPENSATING, REPLACED
-from django_belay.records.compensations import DECLARED
-from django_belay.records.shared_compensations import SHARED, find_shared_id
-from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.exceptions import ConfigurationError, SchemaMissing
+from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.connect import ConnectionSource
+from django_belay.storage.postgres.fork import insert_fork
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rollups import PostgresRollups
@@ -328,7 +325,7 @@ class PostgresClient:
         jobs, workflow_id, history = write.jobs, write.workflow_id, write.history
         if history is not None:
             with self._savepoint():
-                inserted = atomically(self.session, lambda opened: self._insert_fork(opened, write, now))
+                inserted = insert_fork(self.storage, jobs[0], history, replaces=write.replaces, now=now)
         elif workflow_id is not None and self.session.is_joined():
             with self._savepoint():
                 inserted = self.storage.insert_workflow(jobs, workflow_id, now=now)
@@ -375,32 +372,6 @@ class PostgresClient:
             inserted = self.storage.insert_jobs([jobs[index] for index in chunk], now=now)
             results.update(zip(chunk, inserted, strict=True))
         return [results[index] for index in range(len(jobs))]
-
-    def _insert_fork(self, opened: Transaction, write: Enqueue, now: datetime) -> list[Inserted]:
-        storage, steps, replaces = self.storage, write.history or (), bool(write.replaces)
-        shared = [step for step in steps if find_shared_id(step.name)]
-        original_id = find_shared_id(shared[0].name) if shared else write.replaces
-        if original_id:
-            if replaces:  # This comes first, because a job's workflow must be locked before its row.
-                storage.control(replacement.CANCEL, [original_id], now=now)
-            # The lock keeps the original's compensations from starting until they can see the fork.
-            opened.run("lock_with_steps", {"ids": [original_id], "names": [DECLARED]})
-            names = [name for name in (COMPENSATING, REPLACED) if storage.find_step(original_id, name)]
-            state = storage.get_run_status(original_id).state
-            replacement.check_original(original_id, state, names, shares=bool(shared), replaces=replaces)
-        [result] = storage.insert_jobs(write.jobs, now=now)
-        if original_id:
-            marks = {f"{SHARED}{result.job_id}": step.value for step in shared}
-            marks |= replacement.get_marks(result.job_id) if replaces else {}
-            for name, value in marks.items():
-                storage.put_step(original_id, NewStep(name=name, value=value), now=now)
-        if forked_id := replacement.find_original_id(write.jobs[0].meta):
-            link = NewStep(name=f"{replacement.FORKED}{result.job_id}", value=b"null")
-            with suppress(JobNotFound):  # A fork that shares nothing does not need its original.
-                storage.put_step(forked_id, link, now=now)
-        params = {"names": [step.name for step in steps], "values": [step.value for step in steps]}
-        opened.run("start_fork", {**params, "job_id": result.job_id})
-        return [result]
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's row was written by the current transaction."""

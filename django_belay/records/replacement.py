@@ -6,7 +6,7 @@ The two jobs then share compensations as usual, so the original's cleanup undoes
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,7 +18,7 @@ from django_belay.records import reserved
 from django_belay.records.cleanup import COMPENSATING, REPLACED, STARTED
 from django_belay.records.compensations import COMPENSATION, DECLARED, find_undone_step, is_work
 from django_belay.records.reserved import SHARING
-from django_belay.records.shared_compensations import undone_error
+from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
 from django_belay.records.step_history import read_value
 
 #: The prefix of a fork's ID in its original's history. Only the advice about a job reads it.
@@ -89,6 +89,39 @@ def check_original(job_id: int, state: str, names: Container[str], *, shares: bo
         raise InvalidInput(f"Cannot replace job {job_id} because it has succeeded, so its work is final.")
 
 
-def get_marks(fork_id: int) -> dict[str, bytes]:
-    """Return the steps to record for a replaced job. ``DECLARED`` makes a sweeper notice when it has stopped."""
-    return {REPLACED: envelope.encode(fork_id), DECLARED: envelope.encode(None)}
+@dataclass(frozen=True, kw_only=True)
+class Link:
+    """What the insert of a fork checks and records in the history of its original.
+
+    Attributes:
+        shared: The stored list of the compensations that the two jobs share, if there are any.
+    """
+
+    original_id: int
+    shared: bytes | None
+    replaces: bool
+
+    @property
+    def needs_original(self) -> bool:
+        """Whether the original must exist and pass ``check()``. Otherwise it may have been pruned."""
+        return self.replaces or self.shared is not None
+
+    def check(self, state: str, names: Container[str]) -> None:
+        """Repeat ``check_original()`` in the insert's transaction, since the original may have moved on."""
+        check_original(self.original_id, state, names, shares=self.shared is not None, replaces=self.replaces)
+
+    def get_marks(self, fork_id: int) -> dict[str, bytes]:
+        """Return the steps to add to the original, in order. It may already have one of them."""
+        marks = {} if self.shared is None else {f"{SHARED}{fork_id}": self.shared}
+        if self.replaces:  # DECLARED makes a sweeper notice when the job has stopped.
+            marks |= {REPLACED: envelope.encode(fork_id), DECLARED: envelope.encode(None)}
+        return marks | {f"{FORKED}{fork_id}": b"null"}
+
+
+def find_link(meta: JSON, history: Mapping[str, bytes], replaces: int | None) -> Link | None:
+    """Return the link of a new fork, from its ``meta``, its steps' values by name and the job that it replaces."""
+    for name, value in history.items():
+        if shared_id := find_shared_id(name):
+            return Link(original_id=shared_id, shared=value, replaces=bool(replaces))
+    original_id = replaces or find_original_id(meta)
+    return Link(original_id=original_id, shared=None, replaces=bool(replaces)) if original_id else None

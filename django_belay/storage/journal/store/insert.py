@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
@@ -15,7 +14,6 @@ from django_belay.records import replacement
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
-from django_belay.records.shared_compensations import SHARED, find_shared_id
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
@@ -146,21 +144,16 @@ def _insert_fork(
     txn.force_extended = True
     txn.rows[job_id]["started_at"] = txn.now_ms
     add_steps(txn, job_id, steps)
-    shared = [step for step in steps if find_shared_id(step.name)]
-    original_id = find_shared_id(shared[0].name) if shared else replaces
-    link = NewStep(name=f"{replacement.FORKED}{job_id}", value=b"null")
-    if original_id is None:
-        forked_id = replacement.find_original_id(job.meta)
-        if forked_id and txn.has(forked_id):  # A fork that shares nothing does not need its original.
-            add_steps(txn, forked_id, [link])
+    link = replacement.find_link(job.meta, {step.name: step.value for step in steps}, replaces)
+    if link is None or not (link.needs_original or txn.has(link.original_id)):
         return inserted
-    state, names = txn.get(original_id)["state"], txn.memory.get_step_keys(original_id)
-    replacement.check_original(original_id, state, names, shares=bool(shared), replaces=bool(replaces))
-    marks = [replace(step, name=f"{SHARED}{job_id}") for step in shared]
-    if replaces:
-        apply_action(replacement.CANCEL, [original_id], txn)
-        marks += [NewStep(name=name, value=value) for name, value in replacement.get_marks(job_id).items()]
-    add_steps(txn, original_id, [mark for mark in (*marks, link) if mark.name not in names])
+    names = txn.memory.get_step_keys(link.original_id)
+    if link.needs_original:
+        link.check(txn.get(link.original_id)["state"], names)
+    if link.replaces:
+        apply_action(replacement.CANCEL, [link.original_id], txn)
+    marks = [NewStep(name=name, value=value) for name, value in link.get_marks(job_id).items()]
+    add_steps(txn, link.original_id, [mark for mark in marks if mark.name not in names])
     return inserted
 
 
