@@ -23,8 +23,8 @@ from django_belay.handles import StepRecord
 from django_belay.management.log_report import format_log
 from django_belay.management.next_commands import format_repeats, list_commands
 from django_belay.management.output import dump, format_table, job_as_json, printable, summarize_task
+from django_belay.records.reports import decode_reports
 from django_belay.records.reserved import DIVERGED, STATE_SIGNAL
-from django_belay.records.step_history import read_divergences, split_report
 
 #: The most characters of an error in the summary. The table of errors has the whole text.
 MAX_SUMMARY = 300
@@ -100,8 +100,8 @@ def _list_payloads(row: JobRow) -> Iterator[tuple[str, object]]:
     if row.result is not None:
         yield "Result", dump(job["result"])
     if diverged := storage.find_signal(scopes, DIVERGED):
-        for is_warning, text in map(split_report, read_divergences(diverged.payload)):
-            yield "Warning" if is_warning else "Divergence", text
+        for report in decode_reports(diverged.payload):
+            yield "Warning" if report.is_warning else "Divergence", report.text
 
 
 def _format_fields(fields: Iterable[tuple[str, object]]) -> list[str]:

@@ -11,8 +11,8 @@ from django.db.models import BooleanField
 from django_belay.failures import stored_jobs
 from django_belay.models import Signal
 from django_belay.queries.last_error import ColumnFunc, LastError
+from django_belay.records.reports import Report, decode_reports
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
-from django_belay.records.step_history import read_divergences
 
 #: The number of jobs to read, and the number of each kind that get a problem of their own.
 MAX_EXAMINED: Final = 5_000
@@ -55,15 +55,17 @@ def find_missed_undos() -> list[KindMissedUndos]:
         kinds[kind].append((job_id, state))
     names = [str(job_id) for found in kinds.values() for job_id, _ in found[:MAX_LISTED]]
     signals = Signal.objects.using(jobs.db).filter(scope=MISSED_UNDOS_SCOPE, name__in=names)
-    texts = {name: read_divergences(payload) for name, payload in signals.values_list("name", "payload")}
+    reports = {name: decode_reports(payload) for name, payload in signals.values_list("name", "payload")}
     has_more = len(rows) == MAX_EXAMINED
     return [
-        KindMissedUndos(kind, list(_describe(found[:MAX_LISTED], texts)), len(found[MAX_LISTED:]), has_more)
+        KindMissedUndos(kind, list(_describe(found[:MAX_LISTED], reports)), len(found[MAX_LISTED:]), has_more)
         for kind, found in sorted(kinds.items())
     ]
 
 
-def _describe(jobs: Sequence[tuple[int, str]], texts: Mapping[str, Sequence[str]]) -> Iterator[MissedUndo]:
+def _describe(
+    jobs: Sequence[tuple[int, str]], reports: Mapping[str, Sequence[Report]]
+) -> Iterator[MissedUndo]:
     for job_id, state in jobs:
-        if found := texts.get(str(job_id)):
-            yield MissedUndo(job_id, state, found[0])
+        if found := reports.get(str(job_id)):
+            yield MissedUndo(job_id, state, found[0].text)

@@ -24,8 +24,8 @@ from django_belay.problems.base import format_name as _name
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.mismatches import describe_group
 from django_belay.problems.rates import is_exhausted
+from django_belay.records.reports import Report
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
-from django_belay.records.step_history import split_report
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
 
@@ -191,7 +191,7 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
 
 def _missed_undos(metrics: Metrics) -> Iterator[Problem]:
     for item in metrics.missed_undos:
-        for job_id, state, stored in item.listed:
+        for job_id, state, detail in item.listed:
             text = _(
                 "Job %(id)s (%(kind)s) needs attention. %(detail)s To end this warning, run: %(command)s"
             )
@@ -202,7 +202,7 @@ def _missed_undos(metrics: Metrics) -> Iterator[Problem]:
             message = text % {
                 "id": job_id,
                 "kind": _name(item.kind),
-                "detail": printable(split_report(stored)[1]),
+                "detail": printable(detail),
                 "command": f"{command} {job_id}",
             }
             link = Link(_("View job"), "job_change", (str(job_id),))
@@ -225,7 +225,7 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
     for report in metrics.divergences:
         match report.payload:
             case {"job": int(job_id), "text": str(stored)}:
-                is_warning, detail = split_report(stored)
+                is_warning, detail = Report.decode(stored)
                 if is_warning:
                     text = _(
                         "Job %(id)s (%(kind)s) needs attention. %(detail)s "

@@ -20,12 +20,15 @@ from django_belay.records.compensations import (
     list_standing,
     read_block_results,
 )
-from django_belay.records.step_history import WARNING, find_marked_step, read_value
+from django_belay.records.reports import Report
+from django_belay.records.step_history import find_marked_step, read_value
 
 
-def describe_missed_undos(job: Job, steps: Sequence[Step]) -> list[str]:
-    warnings = [WARNING + text for text in (*_describe_undos(steps), *_describe_budget_stop(job, steps))]
-    return list(dict.fromkeys([*warnings, *_describe_rollbacks(steps)]))
+def describe_missed_undos(job: Job, steps: Sequence[Step]) -> list[Report]:
+    warnings = (*_describe_undos(steps), *_describe_budget_stop(job, steps))
+    reports = [Report(is_warning=True, text=text) for text in warnings]
+    reports += [Report(is_warning=False, text=text) for text in _describe_rollbacks(steps)]
+    return list(dict.fromkeys(reports))
 
 
 def _describe_undos(steps: Sequence[Step]) -> Iterator[str]:

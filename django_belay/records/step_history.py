@@ -35,10 +35,6 @@ DURATION_BYTES: Final = 32
 _MAX_PATH_LENGTH: Final = 255
 #: The version of the matching rules. The headers of version 1 do not state it.
 VERSION: Final = 2
-#: The most divergences that are kept for one job.
-MAX_DIVERGENCES: Final = 10
-#: The start of a report that is stored with the divergences, although the job has followed its step history.
-WARNING: Final = "Warning: "
 
 
 @dataclass(slots=True, kw_only=True)  # Freezing it would slow down every step.
@@ -200,16 +196,3 @@ def find_foreign_step(steps: Iterable[Step]) -> Step | None:
     return next(
         (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
     )
-
-
-def read_divergences(payload: JSON) -> list[str]:
-    """Return the reports of runs that left their step history, oldest first, from a job's ``DIVERGED`` signal.
-
-    They are stored in a signal so that they never affect a replay.
-    """
-    return [str(text) for text in payload] if isinstance(payload, list) else []
-
-
-def split_report(text: str) -> tuple[bool, str]:
-    """Return whether a stored report is a warning instead of a divergence, and its description."""
-    return text.startswith(WARNING), text.removeprefix(WARNING)

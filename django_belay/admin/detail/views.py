@@ -41,6 +41,7 @@ from django_belay.explanation.values import decode
 from django_belay.models import Job, Signal, Step
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
+from django_belay.records.reports import decode_reports
 from django_belay.records.reserved import (
     DIVERGED,
     ENQUEUED_JOBS,
@@ -52,7 +53,6 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.step_history import read_divergences, split_report
 
 from .buttons import JobButtons
 from .job_log import build_log
@@ -182,7 +182,7 @@ class JobDetailAdmin(JobListAdmin):
             "cause": cause,
             "last_error": cause and cause.message,  # For templates that override the page.
             "progress": progress,
-            "divergences": [split_report(sanitize(text)) for text in read_divergences(job.divergences)],
+            "divergences": [one._replace(text=sanitize(one.text)) for one in decode_reports(job.divergences)],
             "leading_buttons": leading,
             "is_choice": status.advice.is_choice,
             "other_buttons": other,

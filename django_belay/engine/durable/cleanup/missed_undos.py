@@ -8,25 +8,25 @@ from datetime import datetime
 from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.engine.durable.history.divergences import log_reports, read_reports
+from django_belay.records.reports import MAX_REPORTS, Report, decode_reports, encode_reports
 from django_belay.records.reserved import DIVERGED, MISSED_UNDOS_SCOPE
-from django_belay.records.step_history import MAX_DIVERGENCES, read_divergences
 from django_belay.storage.base import Storage
 
 
-def replace_missed_undos(storage: Storage, job: Job, missed: Sequence[str], now: datetime) -> None:
+def replace_missed_undos(storage: Storage, job: Job, missed: Sequence[Report], now: datetime) -> None:
     """Make these missed undos the job's problem and show them on its page, in place of those of an earlier abort."""
     signal = storage.find_signal([MISSED_UNDOS_SCOPE], str(job.id))
     if not (signal or missed):
         return
-    missed, earlier = list(missed[:MAX_DIVERGENCES]), read_divergences(signal and signal.payload)
+    missed, earlier = list(missed[:MAX_REPORTS]), decode_reports(signal and signal.payload)
     stored = read_reports(storage, job.id)
-    others = [text for text in stored if text not in (*earlier, *missed)]
+    others = [report for report in stored if report not in (*earlier, *missed)]
     if others or missed:
-        storage.write_signal(job_scope(job.id), DIVERGED, others + missed, now=now)
+        storage.write_signal(job_scope(job.id), DIVERGED, encode_reports(others + missed), now=now)
     else:
         storage.clear_signal(job_scope(job.id), DIVERGED)
     if missed:
-        storage.write_signal(MISSED_UNDOS_SCOPE, str(job.id), missed, now=now)
+        storage.write_signal(MISSED_UNDOS_SCOPE, str(job.id), encode_reports(missed), now=now)
     else:
         storage.clear_signal(MISSED_UNDOS_SCOPE, str(job.id))
-    log_reports(job, [text for text in missed if text not in stored])
+    log_reports(job, [report for report in missed if report not in stored])

@@ -12,8 +12,8 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ReplayDiverged
+from django_belay.records.reports import MAX_REPORTS, Report, decode_reports, encode_reports
 from django_belay.records.reserved import DIVERGED, DIVERGED_SCOPE
-from django_belay.records.step_history import MAX_DIVERGENCES, WARNING, read_divergences, split_report
 from django_belay.storage.base import Storage
 
 
@@ -32,7 +32,7 @@ class Divergences:
         self.freezes = self.is_strict and services.options.strict_replay == "freeze"
         self.difference: str | None = None
         self.found: list[str] = []
-        self._reports: list[str] = []
+        self._reports: list[Report] = []
         self._saved = 0
         self._save_lock = threading.Lock()
 
@@ -41,10 +41,10 @@ class Divergences:
         text = f"{problem} {cure}"
         if is_fixable and self.difference is None:
             self.difference = problem
-        if text not in self.found and len(self.found) < MAX_DIVERGENCES:
+        if text not in self.found and len(self.found) < MAX_REPORTS:
             self.found.append(text)
             if not self.is_strict:
-                self._reports.append(text)
+                self._reports.append(Report(is_warning=False, text=text))
         self.check()
 
     def mark(self, error: BaseException, difference: str) -> None:
@@ -54,9 +54,9 @@ class Divergences:
 
     def warn(self, problem: str, cure: str) -> None:
         """Report lost work on the job. Unlike a divergence, this never fails it."""
-        text = f"{WARNING}{problem} {cure}"
-        if text not in self._reports and len(self._reports) < MAX_DIVERGENCES:
-            self._reports.append(text)
+        report = Report(is_warning=True, text=f"{problem} {cure}")
+        if report not in self._reports and len(self._reports) < MAX_REPORTS:
+            self._reports.append(report)
             if self._services.crash_test:
                 self._services.crash_test.warn(f"Job {self._run.job.id} needs attention. {problem} {cure}")
 
@@ -79,31 +79,30 @@ class Divergences:
         found, job, storage = list(self._reports), self._run.job, self._services.storage
         with self._services.gate, self._save_lock:
             stored, now = read_reports(storage, job.id), self._services.clock.now()
-            new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
+            new = [report for report in found if report not in stored][: MAX_REPORTS - len(stored)]
             if new:
-                latest = {"job": job.id, "text": (stored + new)[0]}
+                latest = {"job": job.id, "text": (stored + new)[0].encode()}
                 storage.write_signal(DIVERGED_SCOPE, self._run.definition.kind, latest, now=now)
-                storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
+                storage.write_signal(job_scope(job.id), DIVERGED, encode_reports(stored + new), now=now)
             log_reports(job, new)
         self._saved = len(found)
 
 
-def log_reports(job: Job, reports: Sequence[str]) -> None:
-    for text in reports:
-        is_warning, detail = split_report(text)
+def log_reports(job: Job, reports: Sequence[Report]) -> None:
+    for report in reports:
         message = (
             "Job %s (%s) needs attention. %s"
-            if is_warning
+            if report.is_warning
             else "Job %s (%s) diverged from its step history. %s"
         )
-        worker_log.warning(message, job.id, job.kind, detail, extra=job_log_fields(job))
+        worker_log.warning(message, job.id, job.kind, report.text, extra=job_log_fields(job))
 
 
 def list_stored_divergences(storage: Storage, job_id: int) -> list[str]:
     """Return the divergences of a job's runs, without their warnings."""
-    return [text for text in read_reports(storage, job_id) if not text.startswith(WARNING)]
+    return [report.text for report in read_reports(storage, job_id) if not report.is_warning]
 
 
-def read_reports(storage: Storage, job_id: int) -> list[str]:
+def read_reports(storage: Storage, job_id: int) -> list[Report]:
     signal = storage.find_signal([job_scope(job_id)], DIVERGED)
-    return read_divergences(signal and signal.payload)
+    return decode_reports(signal and signal.payload)
