@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from datetime import datetime
 from functools import cached_property, reduce
 from operator import or_
 from typing import Any, Final
 
 from django.db.models import Count, Q, Sum
-from django.db.models.functions import Length
 
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_project_time
@@ -20,14 +19,13 @@ from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import RunStatus
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import job_scope
-from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import find_running_step, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
-from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.debounce import is_debounced
@@ -46,23 +44,18 @@ from django_belay.records.reserved import (
     SHARING,
     STATE_SIGNAL,
     STOPPED,
-    WAIT_LIST,
 )
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import SHARED, find_holders
 from django_belay.storage.base import Storage
 
 from .handled_errors import read_handled_error, read_steps
-from .requests import find_prompts, unanswered_requests
-from .states import count_states, count_unfinished, read_most_urgent, split_ready, with_display_state
-from .timers import find_awaited_rate, find_timer
+from .requests import read_requests, unanswered_requests
+from .states import count_unfinished, read_most_urgent, split_ready, with_display_state
+from .timers import Delay
 from .times import get_now
-from .values import MAX_INTERNAL_BYTES
+from .waits import MAX_LISTED, MAX_NAME_LOOKUPS, Waits
 
-#: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
-MAX_NAME_LOOKUPS: Final = 200
-#: Maximum number of names or jobs in a list.
-MAX_LISTED: Final = 20
 #: The number of failed descendants that are checked before a retry of them all is offered.
 MAX_CHECKED: Final = 200
 #: The retry that passes over every marker that any retry can.
@@ -70,20 +63,6 @@ RESUME: Final = Retry(force=True, after_compensations=True)
 
 #: The signals that a run writes to its own job's scope.
 _OWN_SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, ENQUEUED_JOBS, DIVERGED)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Dependencies:
-    """The status of a held job's dependencies.
-
-    Attributes:
-        pending: Dependencies that have not succeeded, most urgent first.
-        missing: Names of dependencies that no longer exist. They keep the job held indefinitely.
-    """
-
-    counts: Mapping[str, int] = field(default_factory=dict)
-    pending: Sequence[Job] = ()
-    missing: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,11 +89,13 @@ class JobFacts:
         job: A model instance with the annotations ``display_state``, ``has_steps``, ``is_erased``,
             ``is_continuation`` and ``has_continued``.
         with_payloads: Whether the prompts of approval requests may be read.
+        shared_waits: The reader of several jobs that include this one, so that they share its queries.
     """
 
     job: Any
     now: datetime
     with_payloads: bool
+    shared_waits: Waits | None = None
 
     @classmethod
     def of_row(cls, row: JobRow, *, has_steps: bool = True, with_payloads: bool) -> JobFacts:
@@ -134,38 +115,34 @@ class JobFacts:
             return False
         return unanswered_requests().using(job._state.db).filter(job_id=job.pk).exists()
 
-    @cached_property
+    @property
     def step_error(self) -> dict[str, Any]:
         """The last error of the step that the job waits to retry, or else ``{}``."""
-        if self.job.display_state != "retrying":
-            return {}
-        jobs = Job.objects.using(self.job._state.db).filter(pk=self.job.pk)
-        errors = jobs.values_list(step_errors(), flat=True).first()
-        return errors[-1] if errors else {}
+        return self._waits.step_errors.get(self.job.pk, {})
 
-    @cached_property
-    def timer(self) -> str | None:
-        return find_timer(self.job)
-
-    @cached_property
-    def awaited_rate(self) -> str | None:
-        return find_awaited_rate(self.job)
+    @property
+    def delay(self) -> Delay:
+        return self._waits.delays[self.job.pk]
 
     def read_prompts(self, names: Iterable[str]) -> dict[str, str]:
         """Return the prompt of each name that is the ID of an approval request, if payloads may be read."""
-        records = [REQUEST + name for name in self.approvals.intersection(names)]
-        if not (records and self.with_payloads):
+        wanted = self.approvals.intersection(names)
+        if not (wanted and self.with_payloads):
             return {}
-        steps = self._steps.alias(size=Length("value")).filter(name__in=records, size__lte=MAX_INTERNAL_BYTES)
-        return find_prompts(steps.values_list("name", "value"))
+        [prompts] = read_requests({self.job.pk: wanted}, self.job._state.db, with_prompts=True).values()
+        return {name: prompt for name, prompt in prompts.items() if prompt}
 
-    @cached_property
+    @property
     def awaited(self) -> Sequence[str]:
         """The names of the signals that the job's await columns stand for."""
-        name = self.job.await_name
-        if name != ANY_SIGNAL:
-            return [name] if name else []
-        return sorted(self._signals.filter(name=WAIT_LIST).values_list("payload", flat=True).first() or ())
+        return self._waits.signals[self.job.pk]
+
+    @property
+    def awaited_requests(self) -> Mapping[str, str]:
+        """The approval requests among the first of ``awaited``, each with its prompt or an empty string."""
+        if self.shared_waits is None and not self.approvals:  # A job's page has read those anyway.
+            return {}
+        return self._waits.requests[self.job.pk]
 
     @cached_property
     def markers(self) -> frozenset[str]:
@@ -331,23 +308,23 @@ class JobFacts:
             spent_usd_micros=sum(group["spent"] or 0 for group in groups),
         )
 
+    @property
+    def missing_dependencies(self) -> Sequence[str]:
+        """The names of a held job's dependencies that no longer exist. They keep it held indefinitely."""
+        return [name for name, state in self._dependency_states.items() if state is None]
+
+    def count_unfinished_dependencies(self) -> int:
+        if len(self.job.wf_deps or ()) > MAX_NAME_LOOKUPS:
+            return int(self._dependencies.incomplete().count())
+        return sum(state in INCOMPLETE for state in self._dependency_states.values())
+
     @cached_property
-    def dependencies(self) -> Dependencies:
-        job = self.job
-        if job.state != "held" or not job.workflow_id or not job.wf_deps:
-            return Dependencies()
-        members = self.jobs.in_workflow(job.workflow_id).exclude(pk=job.pk)
-        by_name = len(job.wf_deps) <= MAX_NAME_LOOKUPS
-        if by_name:
-            members = members.filter(wf_name__in=job.wf_deps)
-        counts = count_states(members)
-        unmet = members.exclude(state="succeeded")
-        pending = read_most_urgent(unmet, ("id", "kind", "state", "wf_name"), MAX_LISTED)
-        missing: list[str] = []
-        if by_name:
-            existing = set(members.values_list("wf_name", flat=True))
-            missing = [name for name in job.wf_deps if name not in existing]
-        return Dependencies(counts=counts, pending=pending, missing=missing)
+    def pending_dependencies(self) -> Sequence[Job]:
+        """A held job's dependencies that have not succeeded, most urgent first."""
+        if not self._dependency_states:
+            return []
+        unmet = self._dependencies.exclude(state="succeeded")
+        return read_most_urgent(unmet, ("id", "kind", "state", "wf_name"), MAX_LISTED)
 
     @cached_property
     def turn_holder_id(self) -> int | None:
@@ -377,6 +354,21 @@ class JobFacts:
     @property
     def jobs(self) -> Any:
         return Job.objects.using(self.job._state.db)
+
+    @cached_property
+    def _waits(self) -> Waits:
+        return self.shared_waits or Waits([self.job], now=self.now, with_payloads=self.with_payloads)
+
+    @property
+    def _dependency_states(self) -> Mapping[str, str | None]:
+        return self._waits.dependencies.get(self.job.pk, {})
+
+    @property
+    def _dependencies(self) -> Any:
+        """The job's dependencies or, if it has too many to look up by name, all other members of its workflow."""
+        members = self.jobs.in_workflow(self.job.workflow_id).exclude(pk=self.job.pk)
+        names = self.job.wf_deps
+        return members.filter(wf_name__in=names) if len(names) <= MAX_NAME_LOOKUPS else members
 
     @property
     def _steps(self) -> Any:

@@ -19,8 +19,9 @@ from django_belay.records.replacement import list_originals
 from . import causes, handled_errors
 from .advice import Advice, Suggestion
 from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
-from .facts import MAX_LISTED, MAX_NAME_LOOKUPS, JobFacts, is_over_budget
+from .facts import JobFacts, is_over_budget
 from .style import Style
+from .waits import MAX_LISTED, MAX_NAME_LOOKUPS
 
 
 class Recovery:

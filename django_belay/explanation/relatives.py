@@ -19,9 +19,10 @@ from django_belay.records.reserved import CHILD
 from . import causes
 from .advice import Advice, Suggestion
 from .errors import get_last_error
-from .facts import MAX_LISTED, JobFacts
+from .facts import JobFacts
 from .recovery import Recovery
 from .style import Style
+from .waits import MAX_LISTED
 
 
 def advise_stopped(facts: JobFacts, style: Style) -> Advice:

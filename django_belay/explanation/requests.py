@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
-from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
-from django.db.models.functions import Concat, Substr
+from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, TextField, Value, When
+from django.db.models.functions import Concat, Length, Substr
 from django.utils.translation import gettext as _
 
 from django_belay.models import Step
 from django_belay.records.reserved import ANSWER, FAILED, REQUEST
 from django_belay.records.step_history import unwrap
 
-from .values import decode
+from .values import MAX_INTERNAL_BYTES, decode
 
 #: Maximum characters of a prompt that stands for its request in a sentence.
 MAX_PROMPT: Final = 120
@@ -45,6 +45,24 @@ def find_prompts(records: Iterable[tuple[str, bytes | None]]) -> dict[str, str]:
             case {"prompt": str(prompt)} if prompt.strip():
                 prompts[name.removeprefix(REQUEST)] = prompt
     return prompts
+
+
+def read_requests(
+    names: Mapping[int, Collection[str]], using: str, *, with_prompts: bool
+) -> dict[int, dict[str, str]]:
+    """Find the approval requests among some names of each job. Return their prompts by job ID and request ID.
+
+    A prompt is empty if it is erased, too large or not wanted.
+    """
+    found: dict[int, dict[str, str]] = {job_id: {} for job_id in names}
+    records = {REQUEST + name for own in names.values() for name in own}
+    steps = Step.objects.using(using).filter(job_id__in=list(names), name__in=records).order_by()
+    content = Case(When(size__lte=MAX_INTERNAL_BYTES, then=F("value")))
+    for job_id, record, value in steps.alias(size=Length("value")).values_list("job_id", "name", content):
+        name = record.removeprefix(REQUEST)
+        if name in names[job_id]:
+            found[job_id][name] = find_prompts([(record, value)]).get(name, "") if with_prompts else ""
+    return found
 
 
 def quote_prompt(prompt: str, limit: int = MAX_PROMPT) -> str:

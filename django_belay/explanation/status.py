@@ -21,13 +21,13 @@ from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
 
 from .advice import Advice
 from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
-from .facts import MAX_LISTED, JobFacts
+from .facts import JobFacts
 from .limits import describe_obstacle
 from .requests import label_step, quote_prompt
-from .states import count_unfinished
 from .style import Style
 from .suggestions import advise
 from .times import format_elapsed, format_relative, is_infinite
+from .waits import MAX_LISTED
 
 
 class StatusSummary:
@@ -91,7 +91,7 @@ class StatusSummary:
     def _describe_delay(self, due: datetime) -> str:
         """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
         when = self._when(due)
-        timer = self.facts.timer
+        timer = self.facts.delay.timer
         steps = self.facts.step_error.get("steps")
         if timer and timer.startswith(RETRY):
             steps = [timer.removeprefix(RETRY).rpartition(":")[0]]
@@ -101,7 +101,7 @@ class StatusSummary:
         # The end of a sleep is not the due time if the job was rescheduled, and is unreadable if another SDK stored it.
         if timer or self.job.display_state == "sleeping":
             return self.style.format(_("Sleeping until {when}."), when=when)
-        rate = None if self.job.display_state == "retrying" else self.facts.awaited_rate
+        rate = None if self.job.display_state == "retrying" else self.facts.delay.rate
         if rate:
             return self.style.format(_("Waiting for rate limit {name}."), name=self.style.name(rate))
         if is_backing_off(self.job):
@@ -132,7 +132,7 @@ class StatusSummary:
                 yield self.style.format(_("Next deadline: {when}."), when=self._when(until))
             return
         [name] = self._label_waits([job.await_name or "?"]).values()
-        is_approval = job.await_name in self.facts.approvals
+        is_approval = job.await_name in self.facts.awaited_requests
         if until is None or is_infinite(until):
             text = (
                 _("Waiting for approval {name} with no timeout.")
@@ -174,7 +174,7 @@ class StatusSummary:
         reserved = {MESSAGE_SIGNAL: _("a message"), CHILDREN_SIGNAL: _("its child jobs")}
         things = []
         for name, label in self._label_waits(names[:MAX_LISTED]).items():
-            text = _("approval {name}") if name in self.facts.approvals else _("signal {name}")
+            text = _("approval {name}") if name in self.facts.awaited_requests else _("signal {name}")
             things.append(reserved.get(name) or self.style.format(text, name=label))
         if len(names) > MAX_LISTED:
             things.append("…")
@@ -182,9 +182,10 @@ class StatusSummary:
 
     def _label_waits(self, names: Sequence[str]) -> dict[str, str]:
         """Format the names of awaited signals. An approval's prompt replaces its name."""
-        prompts = self.facts.read_prompts(names)
+        prompts = self.facts.awaited_requests
         return {
-            name: self.style.name(quote_prompt(prompts[name]) if name in prompts else name) for name in names
+            name: self.style.name(quote_prompt(prompts[name]) if prompts.get(name) else name)
+            for name in names
         }
 
     def _held(self) -> Iterator[str]:
@@ -194,13 +195,13 @@ class StatusSummary:
         if self.job.workflow_id is None:
             yield _("The job is serial. It will start after the earlier jobs with its key have finished.")
             return
-        dependencies = self.facts.dependencies
-        if dependencies.missing:
-            names = ", ".join(self.style.text(name) for name in dependencies.missing[:MAX_LISTED])
+        missing = self.facts.missing_dependencies
+        if missing:
+            names = ", ".join(self.style.text(name) for name in missing[:MAX_LISTED])
             text = _("This job cannot start because these dependencies no longer exist: {names}.")
             yield self.style.format(text, names=names)
-        remaining = count_unfinished(dependencies.counts)
-        if remaining or not dependencies.missing:
+        remaining = self.facts.count_unfinished_dependencies()
+        if remaining or not missing:
             text = ngettext(
                 "Waiting for {count} dependency to finish.",
                 "Waiting for {count} dependencies to finish.",

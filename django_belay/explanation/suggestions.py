@@ -19,7 +19,7 @@ from .mismatches import advise_mismatched
 from .recovery import Recovery
 from .relatives import advise_stopped, point_to_fork
 from .style import Style
-from .timers import find_awaited_rate, would_wait_again
+from .timers import would_wait_again
 
 
 def advise(facts: JobFacts, style: Style) -> Advice:
@@ -64,7 +64,7 @@ def has_effect(facts: JobFacts, action: str) -> bool:
             return has_budget and (facts.can_retry(Retry()) or (is_over_budget(job) and shares_budget(job)))
         case "run_now":
             is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= facts.now)
-            if job.display_state == "scheduled" and job.started_at and find_awaited_rate(job):
+            if job.display_state == "scheduled" and facts.delay.rate:
                 return False
             return job.state in Reschedule.states and (
                 facts.needs_approval or not (is_due or would_wait_again(job))

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
-from django.db.models import F, Q
+from django.db.models import Case, F, Q, When, Window
+from django.db.models.functions import RowNumber
 
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
@@ -23,6 +27,19 @@ from .values import decode
 MAX_TIMERS: Final = 100
 
 
+@dataclass(slots=True)
+class Delay:
+    """What a ready job parked for.
+
+    Attributes:
+        timer: The name of the sleep or backoff that ends when the job is due.
+        rate: The name of the rate limit that it parked for, unless it has since slept or finished a step.
+    """
+
+    timer: str | None = None
+    rate: str | None = None
+
+
 def get_until(row: dict[str, Any]) -> datetime | None:
     """Return the end of a sleep or of a step's backoff, from a row whose ``content`` is the stored value."""
     if row["content"] is None or envelope.is_etf(bytes(row["content"])):
@@ -31,39 +48,39 @@ def get_until(row: dict[str, Any]) -> datetime | None:
     return parse_timestamp(value.get("until") if isinstance(value, dict) else value)
 
 
-def is_due_at(row: dict[str, Any], due: datetime) -> bool:
-    """Return whether a sleep or a backoff ends at ``due``."""
+def read_delays(jobs: Sequence[Job]) -> defaultdict[int, Delay]:
+    """Return what each ready job parked for, by its ID. This takes at most one query."""
+    delays: defaultdict[int, Delay] = defaultdict(Delay)
+    due = {job.pk: job.ready_at for job in jobs if job.state == "ready" and job.ready_at and job.started_at}
+    if not due:
+        return delays
+    # Timers are numbered separately, because other tasks may have finished any number of steps since one began.
+    is_timer = Case(When(Q(name__startswith=SLEEP) | Q(name__startswith=RETRY), then=True), default=False)
+    records = Step.objects.using(jobs[0]._state.db).filter(WAITS_AND_WORK, job_id__in=list(due))
+    records = records.annotate(
+        number=Window(RowNumber(), partition_by=("job_id", is_timer), order_by="-seq"),
+        content=Case(When(name__startswith="$", then=F("value"))),
+    )
+    for row in records.filter(number__lte=MAX_TIMERS).order_by("seq").values("job_id", "name", "content"):
+        delay, name = delays[row["job_id"]], row["name"]
+        if name.startswith((SLEEP, RETRY)) and _is_due_at(row, due[row["job_id"]]):
+            delay.timer = name
+        delay.rate = _get_rate_name(row["content"]) if name.startswith(THROTTLED) else None
+    return delays
+
+
+def _is_due_at(row: dict[str, Any], due: datetime) -> bool:
     until = get_until(row)
     return until is not None and is_same_time(until, due)
 
 
-def find_timer(job: Job) -> str | None:
-    """Return the name of the sleep or backoff that ends when a ready job is due."""
-    if job.state != "ready" or job.ready_at is None or job.started_at is None:
-        return None
-    is_timer = Q(name__startswith=SLEEP) | Q(name__startswith=RETRY)
-    timers = Step.objects.using(job._state.db).filter(is_timer, job_id=job.pk).order_by("-seq")
-    rows = timers.values("name", content=F("value"))[:MAX_TIMERS]
-    return next((row["name"] for row in rows if is_due_at(row, job.ready_at)), None)
-
-
-def find_awaited_rate(job: Job) -> str | None:
-    """Return the name of the rate limit that a job parked for, unless it has since slept or finished a step."""
-    steps = Step.objects.using(job._state.db).filter(job_id=job.pk)
-    last = steps.filter(WAITS_AND_WORK).order_by("-seq").values_list("name", flat=True).first()
-    if last is None or not last.startswith(THROTTLED):
-        return None
-    return get_rate_name(steps.filter(name=last).values_list("value", flat=True).first())
-
-
-def get_rate_name(content: bytes | None) -> str | None:
-    """Return the name of the rate limit in the stored value of a throttled call's record."""
+def _get_rate_name(content: bytes | None) -> str | None:
     value = decode(content)
     return value.get("rate") if isinstance(value, dict) else None
 
 
 def would_wait_again(job: Job) -> bool:
     """Return whether a job only sleeps or waits for child jobs, which making it due does not change."""
-    if (find_timer(job) or "").startswith(SLEEP):
+    if (read_delays([job])[job.pk].timer or "").startswith(SLEEP):
         return not Job.objects.using(job._state.db).filter(is_retrying_step(), pk=job.pk).exists()
     return job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL

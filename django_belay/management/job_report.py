@@ -82,7 +82,7 @@ def _list_details(facts: JobFacts) -> Iterator[tuple[str, object]]:
     yield "Child jobs", ", ".join(f"{counts[state]} {state}" for state in sorted(counts, key=get_urgency))
     yield "Workflow", job.workflow_id
     yield "Name in workflow", job.wf_name
-    for member in facts.dependencies.pending:
+    for member in facts.pending_dependencies:
         yield "Waiting for", f"job {member.pk} ({member.wf_name}): {get_display_state(member)}"
     yield "Waiting for", facts.turn_holder_id and f"job {facts.turn_holder_id}"
     yield "Schedule", job.cron_name

@@ -11,11 +11,12 @@ from django_belay._platform import processes
 from django_belay.contract.money import Budget, format_amount, to_dollars
 from django_belay.exceptions import BelayError
 from django_belay.explanation.advice import Advice, Suggestion
-from django_belay.explanation.facts import MAX_LISTED, JobFacts, is_over_budget
+from django_belay.explanation.facts import JobFacts, is_over_budget
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
 from django_belay.explanation.suggestions import list_sendable_signals, suggest_limit
+from django_belay.explanation.waits import MAX_LISTED
 from django_belay.models import Job
 from django_belay.problems.mismatches import format_command
 from django_belay.queries.mismatches import is_mismatched

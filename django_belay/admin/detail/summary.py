@@ -25,8 +25,9 @@ from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import INCOMPLETE
-from django_belay.explanation.facts import MAX_LISTED, ChildSummary, JobFacts
+from django_belay.explanation.facts import ChildSummary, JobFacts
 from django_belay.explanation.states import get_urgency, with_display_state
+from django_belay.explanation.waits import MAX_LISTED
 from django_belay.models import Job, Step
 from django_belay.records import reserved
 from django_belay.records.cleanup import COMPENSATING, Cancellation

@@ -177,7 +177,7 @@ class JobDetailAdmin(JobListAdmin):
             "state_label": get_label(job.display_state),
             "status": status.get_messages(),
             "dependencies": [
-                urls.job_link(member, member.wf_name or member.kind) for member in facts.dependencies.pending
+                urls.job_link(member, member.wf_name or member.kind) for member in facts.pending_dependencies
             ],
             "cause": cause,
             "last_error": cause and cause.message,  # For templates that override the page.
