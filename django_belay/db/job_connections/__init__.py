@@ -1,6 +1,6 @@
 """The Django database connections that job code uses in a worker process.
 
-``binding`` ties each connection to the attempt that uses it, ``budget`` limits how many are open, and
+``binding`` ties each connection to the attempt that uses it, ``budget`` and ``room`` limit how many are open, and
 ``postgres`` resets and reuses them between jobs. Behind a pooler, ``transactions`` and ``admission`` keep a
 server connection free for the storage. ``headroom`` admits isolated jobs, whose processes send it ``reports``.
 """
@@ -8,7 +8,6 @@ server connection free for the storage. ``headroom`` admits isolated jobs, whose
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from operator import itemgetter
@@ -27,8 +26,6 @@ from django_belay.engine.run import Run
 if TYPE_CHECKING:
     from django_belay.db.job_connections.headroom import Headroom
 
-# An isolated job has one connection for the ORM and one for its steps. An extension's task has only the first.
-CONNECTIONS_PER_PROCESS = 2
 
 _COUNT_PARAMS = {"application_name": "belay-count", "connect_timeout": 5, "tcp_user_timeout": 5000}
 
@@ -103,24 +100,12 @@ class JobConnections:
         if DEFAULT_DB_ALIAS not in self._pools and connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
             yield True
             return
-        budget, deadline = self._pools[DEFAULT_DB_ALIAS].budget, time.monotonic() + timeout_s
-        count, headroom = _count_connections(run), self._headroom or self._get_headroom()
-        # This wait is outside the budget's queue, where it would hold up jobs that can reuse a connection.
-        if not headroom.acquire(count, run, timeout_s):
-            yield False
-            return
-        try:
-            with budget.reserve(count, run, deadline - time.monotonic()) as granted:
-                yield granted
-        finally:
-            headroom.release(count, run)
+        with (self._headroom or self._get_headroom()).admit(run, timeout_s) as granted:
+            yield granted
 
     def get_process_limit(self, run: Run) -> float:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
-        count, headroom, queue = _count_connections(run), self._get_headroom(), run.job.queue
-        budget: ConnectionBudget = self._pools[DEFAULT_DB_ALIAS].budget
-        in_budget = max(budget.count_room(count, headroom.reserved), budget.is_first(run))
-        return len(headroom.list_jobs(queue)) + min(headroom.count_room(count, queue), in_budget)
+        return self._get_headroom().get_limit(run)
 
     def _get_headroom(self) -> Headroom:
         with self._lock:
@@ -172,10 +157,6 @@ class JobConnections:
         )
         budget.on_wait = lambda: self.on_wait()  # The first budgets are created before it is set.
         return budget
-
-
-def _count_connections(run: Run) -> int:
-    return 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
 
 
 def _borrow() -> AbstractContextManager[Any]:

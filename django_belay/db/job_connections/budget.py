@@ -6,23 +6,16 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from django_belay.db.job_connections.room import LAST_CONNECTIONS, MINIMUM, WORKER_SHARE
 from django_belay.engine.run import Run
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.connections")
 
-#: The fraction of a server's connections that the jobs of one worker may hold.
-WORKER_SHARE = 0.5
-#: Jobs do without the connections that would exceed this fraction, counting all clients.
-HIGH_WATER = 0.8
-#: A process may hold this many above ``HIGH_WATER``, so that it makes progress on a busy server.
-MINIMUM = 2
-#: A process that already has a connection leaves this many of the server's connections free.
-LAST_CONNECTIONS = 2
 #: When isolated jobs begin to run, threads leave this many more for ``STARTING_S``, with one share or several.
 MIN_EXPECTED, MAX_EXPECTED = 2, 6
 STARTING_S = 15.0
@@ -230,11 +223,6 @@ class ConnectionBudget:
     def _wake_next(self) -> None:
         if self._waiters:
             self._waiters[0].set()
-
-
-def find_room(limits: Iterable[tuple[int, int]]) -> float:
-    """Return how many connections are free below ``HIGH_WATER``. Above it, the result is negative."""
-    return min((int(capacity * HIGH_WATER) - used for capacity, used in limits), default=math.inf)
 
 
 def django_pool_size(database: Mapping[str, Any]) -> int | None:

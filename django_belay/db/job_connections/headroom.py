@@ -1,4 +1,4 @@
-"""Holds back isolated jobs whose connections would take the server past ``HIGH_WATER``.
+"""Holds back isolated jobs whose connections would exceed their process's budget or the server's ``room``.
 
 Suppose that the server allows 20 connections and has 15, four of which belong to this worker's task processes.
 There is room for one more, so five tasks may run, whether those four processes are now busy or idle.
@@ -14,25 +14,25 @@ import math
 import threading
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from django_belay.db.job_connections.budget import LAST_CONNECTIONS, MINIMUM, WORKER_SHARE, find_room
 from django_belay.db.job_connections.pool import Lend, Pool
 from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.db.job_connections.reports import Reports
+from django_belay.db.job_connections.room import MINIMUM, Room
 from django_belay.engine.run import Run
-from django_belay.storage.postgres.capacity import Limit, read_backends
+from django_belay.storage.postgres.capacity import read_backends
 from django_belay.storage.postgres.pooler import is_pooled
 
+#: An isolated job has one connection for the ORM and one for its steps. An extension's task has only the first.
+CONNECTIONS_PER_PROCESS = 2
 #: How often to count while jobs wait, while they overlap, and while they run one at a time.
 WAITING_INTERVAL_S, BUSY_INTERVAL_S, QUIET_INTERVAL_S = 1.0, 3.0, 30.0
 #: If the last count is older than this, a job waits for a new one, but for at most ``COUNT_WAIT_S``.
 MAX_AGE_S = 6.0
 #: This is less than the executor's ``ROOM_S``, or a slow count would release jobs on a server that has room.
 COUNT_WAIT_S = 0.8
-#: The connections that stay free if two workers count at the same time, and then both start jobs.
-SPARE = 4
-#: At the first count after a pause, other processes that start at the same time have yet to connect.
-STARTING_SPARE = 8
 
 _CHECK_S = 0.2
 
@@ -56,7 +56,27 @@ class Headroom:
         self._counting_since: float | None = None
         self._owners: dict[int, int] = {}  # Job processes, by server process.
 
-    def acquire(self, count: int, run: Run, timeout_s: float) -> bool:
+    @contextmanager
+    def admit(self, run: Run, timeout_s: float) -> Iterator[bool]:
+        """Count a job against the server's room and this process's budget. Yield whether both had room in time."""
+        count, deadline = _count_connections(run), time.monotonic() + timeout_s
+        # This wait is outside the budget's queue, where it would hold up jobs that can reuse a connection.
+        if not self._acquire(count, run, timeout_s):
+            yield False
+            return
+        try:
+            with self._pool.budget.reserve(count, run, deadline - time.monotonic()) as granted:
+                yield granted
+        finally:
+            self._release(count, run)
+
+    def get_limit(self, run: Run) -> float:
+        """Return how many jobs like ``run`` ``admit()`` has room for in its queue, including those that are running."""
+        count, queue, budget = _count_connections(run), run.job.queue, self._pool.budget
+        in_budget = max(budget.count_room(count, self.reserved), budget.is_first(run))
+        return len(self._list_jobs(queue)) + min(self._count_room(count, queue), in_budget)
+
+    def _acquire(self, count: int, run: Run, timeout_s: float) -> bool:
         """Reserve a job's connections. Return false on timeout or interruption."""
         deadline = time.monotonic() + timeout_s
         with self._changed:
@@ -73,19 +93,19 @@ class Headroom:
                 self._waiters.remove(run)
                 self._changed.notify_all()
 
-    def release(self, count: int, run: Run) -> None:
+    def _release(self, count: int, run: Run) -> None:
         with self._changed:
             self._jobs.remove(run)
             self.reserved -= count
             self._changed.notify_all()
 
-    def list_jobs(self, queue: str) -> list[Run]:
+    def _list_jobs(self, queue: str) -> list[Run]:
         """Return the admitted jobs of a queue."""
         with self._changed:
             return [run for run in self._jobs if run.job.queue == queue]
 
-    def count_room(self, count: int, queue: str) -> float:
-        """Return how many more jobs of a queue would be admitted, if each needs ``count`` connections."""
+    def _count_room(self, count: int, queue: str) -> float:
+        """Return how many more jobs of a queue the server has room for, if each needs ``count`` connections."""
         with self._changed:
             if not self._applies():
                 return math.inf
@@ -98,11 +118,11 @@ class Headroom:
 
     def _is_guaranteed(self, queue: str) -> bool:
         """Return whether a queue's next job starts whatever the count."""
-        jobs = self.list_jobs(queue)
+        jobs = self._list_jobs(queue)
         return all(run.expects_result for run in jobs) if jobs else self._is_first
 
     def _fits(self, count: int, queue: str) -> bool:
-        ceiling = self._ceiling if self.list_jobs(queue) else max(self._ceiling, self._last_ceiling)
+        ceiling = self._ceiling if self._list_jobs(queue) else max(self._ceiling, self._last_ceiling)
         return self.reserved + count <= ceiling
 
     def _may_start(self, count: int, run: Run) -> bool:
@@ -112,7 +132,7 @@ class Headroom:
         if self._is_guaranteed(queue):
             self._count_if_due(QUIET_INTERVAL_S)  # This keeps the reports from filling their pipe.
             return True
-        return (self._waiters[0] is run or not self.list_jobs(queue)) and self._has_room(count, queue)
+        return (self._waiters[0] is run or not self._list_jobs(queue)) and self._has_room(count, queue)
 
     def _has_room(self, count: int, queue: str) -> bool:
         fits = self._fits(count, queue)
@@ -134,8 +154,8 @@ class Headroom:
 
     def _update(self) -> None:
         try:
-            limits = self._count()
-            ceilings, self._is_at_high_water = self._find_ceilings(limits), find_room(limits) < MINIMUM
+            room = self._count()
+            ceilings, self._is_at_high_water = self._find_ceilings(room), room.below_high_water < MINIMUM
         except Exception as error:  # A job that needs the database reports the error itself.
             self._is_at_high_water = is_server_full(error)
             ceilings = (0, 0) if self._is_at_high_water else (math.inf, math.inf)
@@ -144,26 +164,26 @@ class Headroom:
             self._counted_at, self._counting_since = time.monotonic(), None
             self._changed.notify_all()
 
-    def _count(self) -> list[Limit]:
+    def _count(self) -> Room:
         """Renew the pool's count and return it, and forget the connections that have closed."""
         with self._lend() as connection:
             if self._pool.is_direct is None and is_pooled(connection):
-                return []
+                return Room()
             self._owners.update(self._reports.read())
             # In this order, a connection that opens or closes meanwhile counts as another client's.
-            limits, backends = self._pool.count(connection), read_backends(connection)
+            room, backends = self._pool.count(connection), read_backends(connection)
         self._owners = {backend: self._owners[backend] for backend in backends & self._owners.keys()}
-        return limits
+        return room
 
-    def _find_ceilings(self, limits: list[Limit]) -> tuple[float, float]:
+    def _find_ceilings(self, room: Room) -> tuple[float, float]:
         """Return how many connections jobs may reserve: those that their processes have, plus the room."""
-        if not limits:
-            return math.inf, math.inf
         # A connection that no job has reserved, such as that of a task's thread, counts as another client's.
         held = Counter(self._owners.values())
         own = len(held) + min(sum(count > 1 for count in held.values()), self.reserved - len(self._jobs))
-        free = min(capacity - used for capacity, used in limits)
         is_starting = time.monotonic() - self._counted_at > MAX_AGE_S
-        spare, last = (STARTING_SPARE, STARTING_SPARE) if is_starting else (SPARE, LAST_CONNECTIONS)
-        share = math.ceil(max(free - spare, 0) * WORKER_SHARE / self._processes)
-        return own + min(find_room(limits), share), own + free - last
+        more, last = room.for_isolated_jobs(processes=self._processes, is_starting=is_starting)
+        return own + more, own + last
+
+
+def _count_connections(run: Run) -> int:
+    return 1 if run.definition.extension else CONNECTIONS_PER_PROCESS

@@ -25,10 +25,11 @@ from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
 from django_belay._platform import channels, processes
-from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget, find_room
+from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget
+from django_belay.db.job_connections.room import Room
 from django_belay.engine.loop import Loop
 from django_belay.exceptions import StorageError
-from django_belay.storage.postgres.capacity import Limit, read_limits
+from django_belay.storage.postgres.capacity import read_limits
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.statements import statement
 from django_belay.utils import cores
@@ -171,27 +172,26 @@ class Pool:
 
     def inspect(self, connection: psycopg.Connection[Any]) -> None:
         """Find out whether a new connection is direct, and read the server's capacity into the budget."""
-        limits: list[Limit] = []
+        room = Room()
         autocommit, connection.autocommit = connection.autocommit, True
         try:
             if not is_pooled(connection):
                 connection.execute(_WATCH_CLIENT)
-                limits = self.count(connection)
+                room = self.count(connection)
         except psycopg.Error:  # Treat a server that only resembles PostgreSQL like a pooler.
             if connection.closed:
                 raise
         connection.autocommit = autocommit
-        self.is_direct = bool(limits)
-        self.budget.set_capacity(min((limit.capacity for limit in limits), default=None))
+        self.is_direct = room.capacity is not None
+        self.budget.set_capacity(room.capacity)
 
-    def count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
+    def count(self, connection: psycopg.Connection[Any]) -> Room:
         """Count the server's connections, using any that connects as this pool's do."""
-        limits = read_limits(connection)
-        free = min((capacity - used for capacity, used in limits), default=math.inf)
-        self._room = min(find_room(limits), free - self.budget.count_reserved_for_others())
+        room = Room.under(read_limits(connection))
+        self._room = room.for_threads(self.budget.count_reserved_for_others())
         self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
-        self._left_by_others = self._count_own() + free
-        return limits
+        self._left_by_others = self._count_own() + room.free
+        return room
 
     def _count_own(self) -> int:
         with self._lock:
