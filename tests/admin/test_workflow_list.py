@@ -20,7 +20,11 @@ from django_belay.admin import JobAdmin, WorkflowListAdmin
 from django_belay.admin.workflow_list import query
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.explanation import timers
+from django_belay.explanation.waits import MAX_NAME_LOOKUPS
+from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, WorkflowList
+from django_belay.storage.base import NewStep
 from django_belay.testing import drain
 from django_belay.workflows import call
 from tests.admin.helpers import insert, page_text, user_with
@@ -203,6 +207,30 @@ def test_waits_are_explained_in_a_fixed_number_of_queries(
     assert "Ship order" not in text
     assert "Due since" in text
     assert "Waiting for a worker" not in text
+
+
+def assert_list_and_page_say(viewer: Client, sentence: str) -> None:
+    assert sentence in page_text(viewer.get(URL))
+    assert sentence in page_text(viewer.get(f"/admin/belay/job/{Job.objects.get().pk}/change/"))
+
+
+def test_sleep_is_found_behind_the_steps_of_other_tasks(
+    viewer: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timers, "MAX_TIMERS", 2)
+    flow = Workflow()
+    flow.add("member", wait, "sleep")
+    flow.enqueue()
+    drain()
+    wait_for_index()
+    for name in "abc":
+        storage().put_step(Job.objects.get().pk, NewStep(name=name, value=b"null"), now=START)
+    assert_list_and_page_say(viewer, "Sleeping until")
+
+
+def test_missing_dependency_is_named_among_many(viewer: Client) -> None:
+    add("large", state="held", wf_deps=tuple(f"gone{number}" for number in range(MAX_NAME_LOOKUPS + 1)))
+    assert_list_and_page_say(viewer, "these dependencies no longer exist: gone0,")
 
 
 def test_permissions_are_those_of_the_job_admin(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,9 @@ from django.core.management import CommandError, call_command
 from django_belay import Budget, Cost, approvals, client, conf, job, step
 from django_belay.contract.outcome import Failed
 from django_belay.engine.liveness import hash_kind
+from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.suggestions import has_effect
+from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import NodeRow
 from django_belay.testing import drain
 from tests.integration.api import programs
@@ -128,6 +131,26 @@ def test_handler_is_named_and_passed(send, is_compensated):
     assert "exception handler" in handle.retry(after_compensations=True).reason
     assert "undid earlier work" in show(handle.id)
     assert (follow(handle.id), done.count("charge")) == ("succeeded", 1)
+
+
+@pytest.mark.parametrize("is_compensated", [False, True])
+@pytest.mark.parametrize("send", [fail_once, step(fail_once)], ids=["plain", "step"])
+def test_page_offers_the_retries_that_are_accepted(send, is_compensated):
+    def main(ctx):
+        if is_compensated:
+            ctx.on_abort(do, "mark")
+        try:
+            send()
+        except ConnectionError:
+            do("alert")
+            raise
+
+    handle = start(main)
+    wait_for_index()
+    facts = JobFacts.of_row(client.get(handle.id).job, with_payloads=False)
+    offered = [has_effect(facts, name) for name in ("retry", "retry_force", "retry_compensated")]
+    accepted = [handle.retry(force=n > 0, after_compensations=n > 1).done for n in range(3)]
+    assert offered == accepted
 
 
 @job(kind="advice.child", max_attempts=1)
