@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -41,6 +42,8 @@ class JobConnections:
     """
 
     def __init__(self, *, processes: int, logs_budget: bool) -> None:
+        # Reading the settings can create the thread's connection, so _bind(), which runs meanwhile, must not read them.
+        self._config = conf.get()
         self._processes = processes
         self._position = 0
         self._logs_budget = logs_budget
@@ -116,7 +119,7 @@ class JobConnections:
                 self._headroom = Headroom(
                     pool,
                     self.reports,
-                    _connect_to_count,
+                    partial(_connect_to_count, self._config),
                     processes=self._processes,
                     is_first=self._position == 0,
                 )
@@ -134,7 +137,7 @@ class JobConnections:
         from django_belay.db.job_connections.postgres import PostgresBinding
 
         alias = connection.alias
-        holds_jobs = _holds_jobs(alias)
+        holds_jobs = _holds_jobs(self._config, alias)
         pool = self._pools.get(alias) or self._pools.setdefault(
             alias, Pool(self._budget(alias), expects_writes=holds_jobs, lend=_borrow if holds_jobs else None)
         )
@@ -151,7 +154,7 @@ class JobConnections:
         budget = ConnectionBudget(
             alias,
             shares=self._processes * list(servers.values()).count(servers[alias]),
-            configured=conf.get().job_connections,
+            configured=self._config.job_connections,
             pool_size=django_pool_size(connections.settings[alias]),
             logs=self._logs_budget,
         )
@@ -165,18 +168,18 @@ def _borrow() -> AbstractContextManager[Any]:
     return get_storage_session().borrow()
 
 
-def _connect_to_count() -> AbstractContextManager[Any]:
+def _connect_to_count(config: conf.Settings) -> AbstractContextManager[Any]:
     """Borrow a connection of the storage if the default database's limits apply to it, or else open one."""
     from django_belay.db.connect import open_connection
 
-    if _holds_jobs(DEFAULT_DB_ALIAS):
+    if _holds_jobs(config, DEFAULT_DB_ALIAS):
         return _borrow()
     return closing(open_connection(DEFAULT_DB_ALIAS, _COUNT_PARAMS))
 
 
-def _holds_jobs(alias: str) -> bool:
+def _holds_jobs(config: conf.Settings, alias: str) -> bool:
     """Return whether ``alias`` connects as the storage does, and so shares its pool in a pooler."""
-    config, target = conf.get(), itemgetter("HOST", "PORT", "NAME", "USER")
+    target = itemgetter("HOST", "PORT", "NAME", "USER")
     if config.backend != conf.POSTGRES:
         return False
     return bool(target(connections.settings[alias]) == target(connections.settings[config.postgres.database]))

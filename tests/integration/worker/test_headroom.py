@@ -89,7 +89,7 @@ def plan(postgres_server, monkeypatch):
         settle(1)
         counter = Mock(side_effect=session.borrow)
         monkeypatch.setattr(postgres, "get_storage_session", lambda: SimpleNamespace(borrow=counter))
-        monkeypatch.setattr(job_connections, "_holds_jobs", lambda _: True)
+        monkeypatch.setattr(job_connections, "_holds_jobs", lambda *_: True)
         for name in ("WAITING_INTERVAL_S", "BUSY_INTERVAL_S", "COUNT_WAIT_S"):
             monkeypatch.setattr(headroom, name, 600)
         yield SimpleNamespace(
@@ -167,7 +167,7 @@ def test_only_a_chosen_budget_stops_an_idle_queue(plan, settings, configured, ex
 def test_count_opens_a_connection_if_the_storage_is_elsewhere(plan, monkeypatch):
     [counting] = plan.connect(1)
     plan.connect(6)
-    monkeypatch.setattr(job_connections, "_holds_jobs", lambda _: False)
+    monkeypatch.setattr(job_connections, "_holds_jobs", lambda *_: False)
     monkeypatch.setattr("django_belay.db.connect.open_connection", lambda *_: counting)
     assert plan.worker().start() == 2
     assert counting.closed

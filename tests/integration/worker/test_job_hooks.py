@@ -15,6 +15,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
+from django.test import override_settings
 
 from django_belay.db.job_connections import JobConnections
 from django_belay.db.job_connections.budget import ConnectionBudget
@@ -83,6 +84,16 @@ def test_connection_of_a_removed_alias_does_not_reach_the_next_async_job(
             del connections.settings["tenant"]
 
     assert len(set(run_jobs(job_connections, use_alias))) == 20
+
+
+def test_thread_gets_a_connection_after_the_settings_were_overridden(
+    job_connections: JobConnections, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Reading the new settings needs the thread's connection, so creating that must not read them."""
+    create = connections.create_connection
+    monkeypatch.setattr(connections, "create_connection", lambda alias: job_connections._bind(create(alias)))
+    with override_settings(BELAY={}), ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: connection.vendor).result() == "postgresql"
 
 
 @pytest.mark.parametrize("place", ["local", "attribute", "dictionary", "weak dictionary"])

@@ -50,7 +50,7 @@ def make_job(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Job]]:
         thread = stack.enter_context(ThreadPoolExecutor(1))
 
         def make(*, holds_jobs: bool, is_job_thread: bool = True, **settings: Any) -> Job:
-            monkeypatch.setattr("django_belay.db.job_connections._holds_jobs", lambda alias: holds_jobs)
+            monkeypatch.setattr("django_belay.db.job_connections._holds_jobs", lambda *_: holds_jobs)
             monkeypatch.setitem(connections.settings, "default", {**connection.settings_dict, **settings})
             monkeypatch.setattr(connections, "create_connection", connections.create_connection)
             manager = thread.submit(JobConnections, processes=1, logs_budget=False).result()
