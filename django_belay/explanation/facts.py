@@ -26,6 +26,7 @@ from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
+from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.debounce import is_debounced
@@ -86,8 +87,8 @@ class JobFacts:
     """A reader that loads each fact on first use, in a fixed number of queries, from the job's database.
 
     Attributes:
-        job: A model instance with the annotations ``display_state``, ``has_steps``, ``is_erased``,
-            ``is_continuation`` and ``has_continued``.
+        job: A model instance with the annotations ``display_state``, ``step_errors``, ``has_steps``,
+            ``is_erased``, ``is_continuation`` and ``has_continued``.
         with_payloads: Whether the prompts of approval requests may be read.
         shared_waits: The reader of several jobs that include this one, so that they share its queries.
     """
@@ -118,7 +119,8 @@ class JobFacts:
     @property
     def step_error(self) -> dict[str, Any]:
         """The last error of the step that the job waits to retry, or else ``{}``."""
-        return self._waits.step_errors.get(self.job.pk, {})
+        errors = self.job.step_errors if self.job.display_state == "retrying" else None
+        return errors[-1] if errors else {}
 
     @property
     def delay(self) -> Delay:
@@ -388,7 +390,8 @@ def _to_model(row: JobRow, *, has_steps: bool) -> Any:
         jobs.db, names, [to_project_time(v) if isinstance(v, datetime) else v for v in values]
     )
     same_state = with_display_state(jobs.filter(pk=row.id, state=row.state))
-    job.display_state = same_state.values_list("display_state", flat=True).first() or row.state
+    stored = same_state.values_list("display_state", step_errors()).first()
+    job.display_state, job.step_errors = stored or (row.state, None)
     job.has_steps = has_steps
     job.is_erased = row.input == ERASED
     job.is_continuation = get_first_id(row) != row.id

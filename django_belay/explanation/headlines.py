@@ -18,6 +18,7 @@ from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
+from django_belay.queries.retrying import step_errors
 
 from .facts import JobFacts
 from .states import with_display_state
@@ -64,7 +65,7 @@ def read_headlines(
     rows = with_display_state(Job.objects.using(using).filter(pk__in=ids).order_by())
     # A list of dependencies can be long, and only that of a held job is needed.
     rows = rows.defer("input", "meta", "result", "wf_deps").annotate(
-        held_deps=Case(When(state="held", then=F("wf_deps")))
+        step_errors=step_errors(), held_deps=Case(When(state="held", then=F("wf_deps")))
     )
     jobs = [job for job in rows if job.state in INCOMPLETE]
     for job in jobs:

@@ -17,7 +17,6 @@ from django.db.models import Q
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.models import Job, Signal
-from django_belay.queries.retrying import step_errors
 from django_belay.records.reserved import WAIT_LIST
 
 from .requests import read_requests
@@ -33,7 +32,7 @@ class Waits:
     """A reader that loads each fact on first use, with one query for all its jobs. The facts are keyed by job ID.
 
     Args:
-        jobs: Model instances of one database, with the annotation ``display_state``.
+        jobs: Model instances of one database.
         with_payloads: Whether the prompts of approval requests may be read.
     """
 
@@ -41,13 +40,6 @@ class Waits:
         self._jobs = jobs
         self._now = now
         self._with_payloads = with_payloads
-
-    @cached_property
-    def step_errors(self) -> Mapping[int, dict[str, Any]]:
-        """The last error of the step that a job waits to retry, for the jobs that do."""
-        ids = [job.pk for job in self._jobs if job.display_state == "retrying"]
-        rows = Job.objects.using(self._using).filter(pk__in=ids).order_by().values_list("pk", step_errors())
-        return {job_id: errors[-1] for job_id, errors in rows if errors}
 
     @cached_property
     def delays(self) -> Mapping[int, Delay]:

@@ -39,6 +39,7 @@ from django_belay.explanation.suggestions import has_effect
 from django_belay.explanation.times import get_now
 from django_belay.explanation.values import decode
 from django_belay.models import Job, Signal, Step
+from django_belay.queries.retrying import step_errors
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reports import decode_reports
@@ -222,6 +223,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         return None
     queryset = with_display_state(Job.objects.defer("result"))
     queryset = queryset.annotate(
+        step_errors=step_errors(),
         has_steps=Exists(Step.objects.filter(job_id=job_id).exclude(starts_with(HIDDEN_STEPS))),
         is_erased=Q(input=ERASED),
         has_continued=Q(result=CONTINUED),
