@@ -1,4 +1,4 @@
-"""Search for the job changelist, which adds lookups that use an index to ``inspection.search``.
+"""Search for the job changelist, which adds lookups that use an index to ``queries.search``.
 
 The text is first tried as an identifier. If no job has it, it is split into terms, and a term that is the start
 or a dotted part of a kind selects that kind.
