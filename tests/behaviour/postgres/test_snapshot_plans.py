@@ -50,21 +50,20 @@ READS_ALL_HISTORY = {
     "page_inboxes": "Not fixed yet.",
     "page_serial_lines": "Not fixed yet.",
     "page_signals": "Not fixed yet.",
-
-    **because("Not fixed yet.", "clear_signal_in_run", "find_signals", "find_descendants", "find_passed", "find_passed_per_key", "skip_passed", "skip_passed_per_key"),
 }  # fmt: skip
 #: The statements that may read the dead rows of the job or key that they are given, and why.
 READS_OWN_HISTORY = {
     **because(
         "It returns or deletes all rows of a job, scope or workflow.",
-        "children", "delete_jobs", "find_job_data", "list_signals", "workflow_jobs", "workflow_members",
-        "workflow_states",
+        "children", "delete_jobs", "find_descendants", "find_job_data", "list_signals", "workflow_jobs",
+        "workflow_members", "workflow_states",
     ),
     **because(
-        "Not fixed yet.",
-        "find_message", "find_stranded_messages", "find_waiters", "has_incomplete_child", "has_incomplete_spawned",
-        "has_open_member", "lock_rows", "put_message", "put_signal",
+        "Only reading all of a job's, workflow's or inbox's entries proves that none is left, or committed late.",
+        "find_message", "find_stranded_messages", "has_incomplete_child", "has_incomplete_spawned",
+        "has_open_member", "put_message",
     ),
+    **because("It must find every job that waits on a scope.", "find_waiters", "lock_rows", "put_signal"),
 
     "find_by_unique_key": "Not fixed yet.",
     "find_key_holder": "Not fixed yet.",

@@ -5,9 +5,8 @@ first AS (
   UNION ALL
   SELECT DISTINCT h.priority, %(now)s::timestamptz, 0 FROM head AS h
   UNION ALL
-  SELECT j.priority, j.ready_at, j.id FROM belay_jobs AS j
-   WHERE j.state = 'awaiting' AND j.queue = %(queue)s::text AND j.ready_at <= %(now)s::timestamptz
-     AND {key} NOT IN (TABLE passed) AND EXISTS (SELECT FROM head)
+  SELECT r.priority, r.ready_at, r.id FROM ({timed_out}) AS r
+   WHERE r.key NOT IN (TABLE passed) AND EXISTS (SELECT FROM head)
 )
 SELECT DISTINCT ON (f.priority) f.priority, f.ready_at, f.id, (SELECT count(*) FROM head), ARRAY (TABLE passed)
   FROM first AS f ORDER BY f.priority, f.ready_at NULLS FIRST, f.id

@@ -12,8 +12,5 @@ set_config('belay.passed', ARRAY (
       ORDER BY j.priority, j.ready_at NULLS FIRST, j.id
       LIMIT least(%(per_key)s::bigint, %(take)s::bigint) + 1) AS r
   UNION ALL
-  (SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-    WHERE j.state = 'awaiting' AND j.queue = %(queue)s::text AND j.ready_at <= %(now)s::timestamptz
-      AND ({key} IN (TABLE sought)) IS TRUE
-    ORDER BY j.ready_at LIMIT (SELECT NULL::int))
+  SELECT r.tid FROM ({timed_out}) AS r WHERE (r.key IN (TABLE sought)) IS TRUE
 )::text, true)

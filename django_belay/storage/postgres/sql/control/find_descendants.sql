@@ -1,11 +1,13 @@
 -- find_descendants · contract §8.6 · belay_jobs_parent_idx
 -- Return unfinished descendants, including those below finished jobs. UNION guards against cycles.
+-- OFFSET 0 keeps the planner from scanning every child job.
 WITH RECURSIVE tree AS (
-  SELECT j.id FROM belay_jobs AS j WHERE j.parent_id = ANY(%(ids)s::bigint[])
+  SELECT j.id, j.state FROM belay_jobs AS j WHERE j.parent_id = ANY(%(ids)s::bigint[])
   UNION
-  SELECT j.id FROM tree JOIN belay_jobs AS j ON j.parent_id = tree.id
+  SELECT j.id, j.state
+    FROM tree, LATERAL (SELECT j.id, j.state FROM belay_jobs AS j WHERE j.parent_id = tree.id OFFSET 0) AS j
 )
-SELECT j.id FROM tree JOIN belay_jobs AS j ON j.id = tree.id
+SELECT j.id FROM tree AS j
  WHERE j.state IN ('ready', 'running', 'awaiting', 'held', 'paused')
    AND j.id <> ALL(%(ids)s::bigint[])
  ORDER BY j.id

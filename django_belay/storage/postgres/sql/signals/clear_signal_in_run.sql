@@ -1,5 +1,6 @@
 -- clear_signal_in_run · contract §8.1 · belay_jobs, belay_steps and belay_signals primary keys
 -- Delete the signal and record the step atomically, only if the attempt still holds its lease.
+-- The + avoids the index of ages, which looks cheap if most signals are dead.
 WITH job AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
    WHERE j.id = %(job_id)s::bigint AND j.state || '' = 'running' AND j.leased_by = %(leased_by)s::text
@@ -9,7 +10,7 @@ WITH job AS MATERIALIZED (
 ), cleared AS (
   DELETE FROM belay_signals AS s USING job
    WHERE s.scope = ANY({cleared_scopes}) AND s.name = %(name)s::text
-     AND s.inserted_at <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
+     AND s.inserted_at + interval '0' <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
   RETURNING s.scope
 ), noted AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
