@@ -53,6 +53,8 @@ class Scenario:
         killed_at = time.time()
         kill_worker(self._workers, self._directory)
         self._run_phase("after a kill", options.phase)
+        # Otherwise a slow replacement would count as the first deployed worker, and both would be stopped at once.
+        self._run_phase("replacing", TIMEOUT_S, until=lambda: have_workers_started(killed_at, 1))
 
         raised_at = time.time()
         self._api.rate.value = RAISE_FACTOR * options.rate
