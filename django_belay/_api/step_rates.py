@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django_belay import conf
 from django_belay.db import storage_for_client
-from django_belay.exceptions import InvalidInput
+from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.parsing import hint_for
 from django_belay.records.step_limits import StepLimit, get_pause_prefix
 
@@ -23,8 +23,14 @@ def lift_pause(name: str) -> int:
     storage, clock = storage_for_client().storage, conf.clock()
     lifted = storage.lift_step_pauses(get_pause_prefix(name), now=clock.now())
     # This includes the keys that had no pause, so that repeating an interrupted call completes it.
-    for limit in _list_lines(name):
-        storage.make_step_line_due(limit, now=clock.now())
+    try:
+        for limit in _list_lines(name):
+            storage.make_step_line_due(limit, now=clock.now())
+    except Unavailable as error:
+        raise Unavailable(
+            f"Rate limit {name!r} is no longer paused, but its jobs were not woken. "
+            f"Run 'belay_rate lift' again. {error}"
+        ) from error
     return lifted
 
 

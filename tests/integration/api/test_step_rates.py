@@ -16,7 +16,7 @@ from django.db import transaction
 from django_belay import conf, step, steps
 from django_belay.checks import check_belay
 from django_belay.engine.durable.calls.throttling import Throttle
-from django_belay.exceptions import ConfigurationError, RetryAfter
+from django_belay.exceptions import ConfigurationError, Contended, RetryAfter
 from django_belay.failures import group_failures
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -189,6 +189,27 @@ def test_lifting_a_pause_wakes_the_jobs_of_every_key_within_the_limit(clock):
     assert MINUTE < starts[-1] - starts[0] < 2 * MINUTE
     with pytest.raises(CommandError, match="Did you mean 'shop'"):
         lift("shops")
+
+
+@pytest.mark.needs_owner
+def test_lift_that_cannot_reach_a_line_says_so_and_can_be_repeated(clock, monkeypatch):
+    @step(rate="crm")
+    def rejected():
+        raise RetryAfter(7200)
+
+    def refuse(*arguments, **options):
+        raise Contended("The line is locked.")
+
+    deploy(lambda: rejected(), kind="programs.rejected", max_attempts=1).enqueue()
+    deploy(lambda: limited()("a")).enqueue()
+    drain()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(storage()), "make_step_line_due", refuse)
+        with pytest.raises(CommandError, match="no longer paused, but its jobs"):
+            call_command("belay_rate", "lift", "crm")
+    assert storage().list_step_lines({}, due_at=clock.now()) == []
+    call_command("belay_rate", "lift", "crm", stdout=StringIO())
+    assert len(storage().list_step_lines({}, due_at=clock.now())) == 1
 
 
 @pytest.mark.parametrize("delay_s", [30, 90])
