@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.compat.scenario import PREVIOUS_RELEASE
-from tests.integration.workers import owner_pid
+from tests.integration.workers import owner_pid, stop_owner
 from tests.prerequisites import ROOT, missing_tool
 
 QUEUES = {
@@ -145,3 +145,35 @@ def test_unanswered_call_keeps_its_key_between_releases(project, previous_source
     assert (
         project.python("print([one.name for one in get_job(1).steps()])") == "['$patch:screen', 'charge#1']"
     )
+
+
+MAIL = """
+    from django_belay import step
+    from django_belay.testing import drain
+
+    @job
+    def send(name: str):
+        step(rate="mail")(note)(name)
+"""
+
+
+@pytest.mark.parametrize("storage", ["postgres", "journal"])
+def test_releases_share_a_rate_limit_and_a_rollback_leaves_no_job_waiting(project, previous_source):
+    def run(source, code):
+        project.environment["PYTHONPATH"] = str(source)
+        code = f"from shop.jobs import *; {code}; print(client.__file__)"
+        assert project.manage("shell", "-v0", "-c", code).stdout.startswith(str(source))
+        return "".join(project.notes())
+
+    project.create(MAIL, 'import os; BELAY["RATES"] = {"mail": os.environ.get("RATE", "2/h")}')
+    assert run(ROOT, "send.enqueue('a'); send.using(run_after=600).enqueue('z'); drain()") == "a"
+    assert run(previous_source, "send.enqueue('b'); send.enqueue('e'); drain()") == "ab"
+    assert run(ROOT, "send.enqueue('c'); send.enqueue('d'); drain()") == "ab"
+
+    project.manage("belay_jobs", "move", "--queue", "default", "--to-queue", "default")
+    if project.storage == "journal":
+        stop_owner(project.path / "journal")
+    project.environment["RATE"] = "5/h"
+    assert sorted(run(previous_source, "drain()")) == list("abcd")
+    # The job that the previous release booked has kept its time.
+    assert sorted(run(ROOT, "drain(with_scheduled=True)")) == list("abcdez")
