@@ -9,6 +9,8 @@ A waiter is never updated when its job changes. It counts only while the job sti
 parked. Any other waiter is deleted when it reaches the front, so cancelling a backlog needs no further work.
 
 A second signal has the line's ``LineState``. ``storage.base.waking`` uses both to choose the next jobs.
+On PostgreSQL, a third is the line's *mark*, whose name starts with the state's ``due``. A reader of the recent marks
+finds the lines that have become due without passing the earlier states that an old snapshot keeps.
 
 The job's own signal ``IN_LINE`` has the ``ready_at`` that a line last gave it, as ``until``. Moving a job that still
 has that time makes it due, so that it joins again in its new place. A line that wakes the job adds its own name as
@@ -66,6 +68,10 @@ class LineState:
 
 def get_scope(limit_name: str) -> str:
     return WAITER_SCOPE + limit_name
+
+
+def get_mark_suffix(limit: StepLimit) -> str:
+    return _to_digits(limit.identity, KEY_END)
 
 
 def get_key_prefix(key_hash: str) -> str:

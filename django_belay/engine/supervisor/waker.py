@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection
-from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -19,8 +18,10 @@ from django_belay.records.step_lines import LEAD, QUEUE_END, get_queue_prefix
 
 #: How often a worker looks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
 INTERVAL_S: Final = 0.25
-#: The same if ``RATES`` is empty and there are no lines.
-UNUSED_INTERVAL_S: Final = 60.0
+#: How often it reads every line. In between, it asks only for those that have become due since it last looked.
+FULL_INTERVAL_S: Final = 60.0
+#: Those looks overlap by this much, for slow commits and clocks that disagree.
+OVERLAP: Final = timedelta(seconds=5)
 
 
 class Waker:
@@ -29,30 +30,40 @@ class Waker:
     def __init__(self, services: Services) -> None:
         self._services, self._is_needed = services, True
         self._paused: set[str] | None = None
+        self._looked_at = self._next_full_at = services.clock.now()
 
     def run(self) -> None:
-        services = self._services
-        self._is_needed = bool(services.options.rates or _list_limits(services, None))
+        services, now = self._services, self._services.clock.now()
+        is_full = now >= self._next_full_at or not self._is_needed
+        if is_full:
+            self._is_needed = bool(services.options.rates or _list_limits(services, None))
         if not self._is_needed:
             return
         paused = set(services.queues.paused_everywhere)
         if self._paused is None or self._paused - paused:  # A queue may have been resumed.
             for limit in _list_limits(services, None):
                 services.storage.make_step_line_due(limit, now=services.clock.now())
+            is_full = True
         self._paused = paused
-        wake_due(services, paused)
+        if wake_due(services, paused, None if is_full else self._looked_at - OVERLAP):
+            self._looked_at = now
+            if is_full:
+                self._next_full_at = now + timedelta(seconds=FULL_INTERVAL_S)
 
     def get_delay_s(self) -> float:
-        return INTERVAL_S if self._is_needed else UNUSED_INTERVAL_S
+        return INTERVAL_S if self._is_needed else FULL_INTERVAL_S
 
 
-def wake_due(services: Services, skipped: Collection[str] = ()) -> None:
-    """Search each line that may have room soon."""
-    limits = _list_limits(services, services.clock.now())
+def wake_due(services: Services, skipped: Collection[str] = (), since: datetime | None = None) -> bool:
+    """Search each line that may have room soon. Return whether all of them could be locked."""
+    limits, is_complete = _list_limits(services, services.clock.now(), since), True
     random.shuffle(limits)  # Other workers are going through the same list.
     for limit in limits:
-        with suppress(Contended):  # The line stays due.
+        try:
             _wake(services, limit, skipped, LEAD)
+        except Contended:  # The line stays due.
+            is_complete = False
+    return is_complete
 
 
 def wake_all(services: Services, skipped: Collection[str]) -> datetime | None:
@@ -76,12 +87,14 @@ def has_waiters(services: Services, queues: Collection[str]) -> bool:
     return any(map(is_at_front, limits))
 
 
-def _list_limits(services: Services, due_at: datetime | None) -> list[StepLimit]:
+def _list_limits(
+    services: Services, due_at: datetime | None, since: datetime | None = None
+) -> list[StepLimit]:
     rates = services.options.rates
     signatures = {name: StepLimit.from_rates(name, quotas, "").signature for name, quotas in rates.items()}
     return [
         StepLimit.from_signature(name, signatures.get(name, stored), key_hash)
-        for name, key_hash, stored in services.storage.list_step_lines(signatures, due_at=due_at)
+        for name, key_hash, stored in services.storage.list_step_lines(signatures, due_at=due_at, since=since)
     ]
 
 

@@ -61,11 +61,12 @@ class RateStorage(Protocol):
 
     @read()
     def list_step_lines(
-        self, signatures: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
     ) -> list[tuple[str, str, str]]:
         """Return the limit's name, the key's hash and the stored signature of each line.
 
         With ``due_at``, return only the lines that are due then or whose signature is not that in ``signatures``.
+        With ``since`` too, a backend may return only those that became due between the two times.
         """
 
     @write(repeatable=True)

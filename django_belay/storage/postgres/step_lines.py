@@ -12,7 +12,7 @@ import orjson
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, resource_lock
 from django_belay.records import step_lines
-from django_belay.records.reserved import IN_LINE, LINE_SCOPE
+from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import StepLimit, get_first_ticket_key, get_ticket_key
 from django_belay.records.step_lines import GROUP_END, QUEUE_END, LineState
@@ -58,16 +58,17 @@ class StepLineMixin(StoreMixin):
         return [waiter.name for waiter in front if waiter.wants_unit(limit)]
 
     def list_step_lines(
-        self, signatures: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
     ) -> list[tuple[str, str, str]]:
         params = {
             "line_scope": LINE_SCOPE,
             "signatures": _dump(signatures),
             "due_ms": due_at and to_ms(due_at),
+            "due_scope": DUE_SCOPE,
+            "since_ms": since and to_ms(since),
         }
-        return [
-            (name, key, signature) for name, key, signature in self.session.run("list_step_lines", params)
-        ]
+        rows = self.session.run("list_due_marks" if due_at and since else "list_step_lines", params)
+        return [(name, key, signature) for name, key, signature in rows]
 
     def wake_step_waiters(
         self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
@@ -119,6 +120,8 @@ def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
         "scope": step_lines.get_scope(limit.name),
         "line_scope": LINE_SCOPE,
         "line": limit.identity,
+        "due_scope": DUE_SCOPE,
+        "mark_suffix": step_lines.get_mark_suffix(limit),
         "in_line": IN_LINE,
         "ticket_bucket": limit.ticket_bucket,
         **others,

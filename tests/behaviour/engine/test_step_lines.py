@@ -14,8 +14,8 @@ from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
-from django_belay.exceptions import StorageError
-from django_belay.records.reserved import LINE_SCOPE
+from django_belay.exceptions import Contended, StorageError
+from django_belay.records.reserved import DUE_SCOPE, LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import get_scope
@@ -111,7 +111,7 @@ def test_higher_priority_goes_first_and_each_job_runs_twice(site):
         site.add(name, priority=priority)
     assert site.serve(4) == [["a", "urgent"], ["b", "c"], ["late"], []]
     assert site.runs == 10
-    assert site.store.list_signals(LINE_SCOPE) == site.store.list_signals(get_scope("api")) == []
+    assert [site.store.list_signals(scope) for scope in (LINE_SCOPE, DUE_SCOPE, get_scope("api"))] == [[]] * 3
 
 
 def test_queues_take_turns_whatever_their_priorities(site):
@@ -366,13 +366,38 @@ def test_backlog_of_a_removed_limit_is_woken(site, rates):
     site.bench = Workbench(site.store, site.clock, rates=rates)
     site.bench.define(step(name="call", rate=next(iter(rates), None))(lambda name: site.calls.append(name)))
     loop = waker.Waker(site.bench.services)
-    for seconds in 64, 11, 11:
+    for seconds in 64, 11, 11, 60:
         site.clock.advance(seconds)
         loop.run()
         site.work()
-    loop.run()
     assert (site.calls, site.store.list_signals(LINE_SCOPE)) == (["a"] * 3, [])
-    assert loop.get_delay_s() == (waker.INTERVAL_S if rates else waker.UNUSED_INTERVAL_S)
+    assert loop.get_delay_s() == (waker.INTERVAL_S if rates else waker.FULL_INTERVAL_S)
+
+
+@pytest.mark.parametrize("locked_s", [0, 20])
+def test_supervisor_finds_due_lines_without_reading_every_line(site, monkeypatch, locked_s):
+    def refuse(*arguments):
+        raise Contended("The line is locked.")
+
+    monkeypatch.setattr(waker, "FULL_INTERVAL_S", 3600)
+    site.tick(1)
+    site.add("a", 3)
+    with monkeypatch.context() as patch:
+        patch.setattr(waker, "_wake", refuse)
+        site.tick(locked_s)
+    site.tick(1)
+    for calls in ["a", "a"], ["a"]:
+        assert len(site.store.list_signals(DUE_SCOPE)) <= 1
+        site.clock.advance(CYCLE)
+        assert site.tick(1) == calls
+
+
+def test_supervisor_finds_a_line_that_a_slow_clock_made_due(site):
+    site.add("a", 2)
+    site.tick(1)
+    site.store.make_step_line_due(LIMIT, now=site.clock.now() - 2 * waker.OVERLAP)
+    site.clock.advance(CYCLE)
+    assert site.tick(1) == ["a", "a"]
 
 
 def test_pruning_keeps_the_line(site):

@@ -38,6 +38,7 @@ def because(reason: str, *names: str) -> dict[str, str]:
 READS_ALL_HISTORY = {
     **because("It must find every expired lease, and runs once per sweep.", "find_expired"),
     **because("It is the fallback for a fair queue without its index.", "find_turns_unindexed"),
+    **because("It must find every line, and a worker runs it once a minute.", "list_step_lines"),
     **because("Pruning must find every old row, and runs rarely.", "prune_rate", "prune_signals"),
     "find_held_keys": "Not fixed yet.",
     "find_stalled_lines": "Not fixed yet.",
@@ -71,8 +72,6 @@ READS_OWN_HISTORY = {
     "find_waiting_jobs": "Not fixed yet.",
     "insert_unique": "Not fixed yet.",
     "merge_calls": "Not fixed yet.",
-
-    "take_step_unit": "Not fixed yet.",
 }  # fmt: skip
 #: The statements that no job causes, and that are not checked.
 NOT_CHECKED = {
@@ -126,6 +125,9 @@ DO $$ DECLARE round int; added bigint[]; BEGIN
   INSERT INTO belay_signals (scope, name, payload, inserted_at)
   SELECT s.*, '{}', at FROM history, LATERAL (VALUES
          ('job:' || owner, 'go' || n),
+         ('$rate_line', md5(n::text)),
+         ('$rate_due', lpad(n::text, 14, '0') || '1'),
+         ('$throttled:' || key, lpad(n::text, 86, '0')),
          ('$inbox', key || ':' || lpad(n::text, 19, '0')),
          ('$waiters:job:' || owner || ':go', n::text)) AS s;
   INSERT INTO belay_rate (bucket, window_start, count) SELECT '$ticket:' || key, n, 1 FROM history;
@@ -141,6 +143,19 @@ DO $$ DECLARE round int; added bigint[]; BEGIN
 END $$
 """
 
+# The line of OLD's rate limit has had many states. Its floor is above the waiters that have been woken.
+WAITERS, WAITER, FLOOR = {"scope": f"$throttled:{OLD:032}"}, f"1{OLD:085}", f"1{0:085}"
+LINE = {"due": 1, "floors": {"q": FLOOR}, "front": [WAITER]}
+LINE_HISTORY = """
+DO $$ BEGIN
+  INSERT INTO belay_signals VALUES ('$throttled:' || %(old_key)s, %(waiter)s, '{}', %(earlier)s);
+  FOR round IN 1..%(count)s LOOP
+    INSERT INTO belay_signals VALUES ('$rate_line', %(old_key)s, %(line)s, %(earlier)s + round * interval '1 ms')
+    ON CONFLICT (scope, name) DO UPDATE SET inserted_at = excluded.inserted_at;
+  END LOOP;
+END $$
+"""
+
 TYPE_DEFAULTS = {
     "bigint": 1, "int": 1, "float8": 1, "bool": False, "boolean": False, "text": "1", "bytea": b"1",
     "json": "[]", "jsonb": "[]", "timestamptz": NOW,
@@ -149,6 +164,12 @@ TYPE_DEFAULTS = {
 OVERRIDES: dict[str, dict[str, Any]] = {
     "add_rollups": {"now": 0},
     "find_expired": {"after": "-infinity"},
+    **{
+        name: {"state::jsonb": json.dumps({**LINE, "due": 0})}
+        for name in ("make_step_line_due", "wake_step_waiters")
+    },
+    "read_front": WAITERS,
+    "read_waiters": {**WAITERS, "after": FLOOR, "last": "9" * 86, "width": 53, "groups": 2, "depth": 2},
     "restore_job_ids": {"old_ids": [], "new_ids": []},
     **{one.statement: dict(one.start) for one in vars(sweeps).values() if isinstance(one, sweeps.Rotation)},
 }
@@ -179,6 +200,8 @@ def make_values(job_id: int) -> dict[str, Any]:
         "unique_key": key, "unique_mode": "incomplete", "address": key, "keys": [key, f"$serial:{key}"],
         "serial_keys": [key], "current_keys": [f"$debounce:{key}"], "next_keys": [f"$debounce-next:{key}"],
         "prefix": f"{key}:", "prefixes": [f"{key}:"], "ticket_bucket": f"$ticket:{key}", "ticket": 10**6,
+        "first_ticket_key": 10**5, "line_scope": "$rate_line", "line": key, "signatures": "{}",
+        "due_scope": "$rate_due", "since_ms": 10**5, "due_ms": 10**6,
     }  # fmt: skip
 
 
@@ -205,10 +228,13 @@ def session(postgres_server: PostgresServer) -> Iterator[PoolSession]:
     ):
         schema.migrate(connection, partitions={"q": PARTITION})
         backup.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        connection.execute("SET enable_seqscan = off")
+        connection.execute("SET enable_seqscan = off; SET jit = off")  # The penalty would trigger JIT.
         values = {"count": COUNT, "new": NEW, "old": OLD, "old_key": get_key(OLD)}
         connection.execute(HISTORY, {**values, "now": NOW, "earlier": EARLIER})
         connection.execute("VACUUM ANALYZE")
+        connection.execute(
+            LINE_HISTORY, {**values, "earlier": EARLIER, "waiter": WAITER, "line": json.dumps(LINE)}
+        )
         yield session
 
 

@@ -143,10 +143,10 @@ class OlderOwnerFallbacks(JournalOperations):
             return []
 
     def list_step_lines(
-        self, signatures: Mapping[str, str], *, due_at: datetime | None
+        self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
     ) -> list[tuple[str, str, str]]:
         try:
-            return super().list_step_lines(signatures, due_at=due_at)
+            return super().list_step_lines(signatures, due_at=due_at, since=since)
         except UnknownOperation:
             return []
 

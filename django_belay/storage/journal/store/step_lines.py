@@ -70,7 +70,12 @@ class StepLineOperations(Operations):
 
     @locked
     def list_step_lines(
-        self, txn: Transaction, signatures: Mapping[str, str], *, due_at: datetime | None
+        self,
+        txn: Transaction,
+        signatures: Mapping[str, str],
+        *,
+        due_at: datetime | None,
+        since: datetime | None = None,
     ) -> list[tuple[str, str, str]]:
         signals = self.memory.state.signals
         return [

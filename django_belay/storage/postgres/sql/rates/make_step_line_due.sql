@@ -11,7 +11,10 @@ lowered AS (
 ), updated AS (
   UPDATE belay_signals AS s SET payload = (SELECT payload FROM lowered)
    WHERE s.ctid = (SELECT tid FROM lowered WHERE payload <> old)
-)
+), new_line AS (
+  SELECT COALESCE((SELECT payload FROM lowered), %(state)s::jsonb) AS payload
+),
+{due_mark}
 INSERT INTO belay_signals (scope, name, payload, inserted_at)
 SELECT %(line_scope)s::text, %(line)s::text, %(state)s::jsonb, %(now)s::timestamptz WHERE NOT EXISTS (TABLE line)
 RETURNING name

@@ -39,5 +39,8 @@ wakes AS MATERIALIZED (
 ), state AS (
   UPDATE belay_signals AS s SET payload = %(state)s::jsonb
    WHERE s.ctid = (SELECT tid FROM line WHERE (SELECT %(state)s::jsonb) IS NOT NULL)
-)
+), new_line AS (
+  SELECT n.payload FROM (SELECT %(state)s::jsonb AS payload) AS n WHERE n.payload IS NOT NULL
+),
+{due_mark}
 SELECT DISTINCT w.queue FROM woken AS w WHERE w.state <> 'paused'
