@@ -24,6 +24,7 @@ from django_belay.problems.base import format_name as _name
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.mismatches import describe_group
 from django_belay.problems.rates import is_exhausted
+from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 from django_belay.schedules import Schedule
@@ -459,11 +460,22 @@ def _postgres(stats: dict[str, Any]) -> Iterator[Problem]:
         }
         yield Problem("long-transaction", "warning", message)
     if stats["dead_rows"] > max(MAX_DEAD_ROWS, MAX_DEAD_ROW_RATIO * stats["rows"]):
+        yield Problem("dead-rows", "warning", _describe_dead_rows(stats))
+
+
+def _describe_dead_rows(stats: dict[str, Any]) -> str:
+    count = format_number(stats["dead_rows"])
+    if not stats["snapshot_age"]:
         text = _(
             "The belay_jobs table has %(count)s dead rows, which slow down claims. Run VACUUM belay_jobs to "
             "remove them."
         )
-        yield Problem("dead-rows", "warning", text % {"count": format_number(stats["dead_rows"])})
+        return text % {"count": count}
+    text = _(
+        "The belay_jobs table has %(count)s dead rows, which slow down claims. Those that are newer than the oldest "
+        "snapshot cannot be removed. Its holder is %(holder)s."
+    )
+    return f"{text % {'count': count, 'holder': describe_snapshot(stats)}} {describe_release(stats)}"
 
 
 def _journal(stats: dict[str, Any]) -> Iterator[Problem]:

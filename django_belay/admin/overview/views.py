@@ -44,6 +44,7 @@ from django_belay.models import Job, Overview
 from django_belay.problems.base import Link, Problem
 from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
+from django_belay.problems.snapshots import describe_snapshot
 from django_belay.queries.recent import (
     RecentOutcomes,
     recent_outcomes,
@@ -271,7 +272,13 @@ def _postgres(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield _("Rows in belay_jobs"), _("about %(rows)s live, %(dead)s dead") % counts
     age = format_seconds(stats["vacuumed_s"])
     yield _("Last vacuum"), _("%(duration)s ago") % {"duration": age} if age else _("never")
-    yield _("Oldest open transaction"), format_seconds(stats["transaction_s"]) or _("none")
+    snapshot = describe_snapshot(stats)
+    if (
+        stats["transaction_s"] is not None or not snapshot
+    ):  # The start of another role's transaction is hidden.
+        yield _("Oldest open transaction"), format_seconds(stats["transaction_s"]) or _("none")
+    if snapshot:
+        yield _("Oldest snapshot"), snapshot
 
 
 def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -13,6 +13,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
+from django_belay.problems.snapshots import describe_snapshot
 from django_belay.problems.step_rates import RateUsage
 from django_belay.queries.keys import COUNTS, BusiestKeys, find_busiest_keys
 
@@ -121,9 +122,13 @@ class Command(output.PrintingCommand):
         self.stdout.write(
             "\nTable belay_jobs\n"
             f"  estimated rows: {stats['rows']:,} live, {stats['dead_rows']:,} dead\n"
-            f"  last vacuum: {'never' if vacuumed is None else f'{vacuumed:.0f} s ago'}\n"
-            f"  oldest open transaction: {transaction}"
+            f"  last vacuum: {'never' if vacuumed is None else f'{vacuumed:.0f} s ago'}"
         )
+        snapshot = describe_snapshot(stats)
+        if oldest is not None or not snapshot:  # The start of another role's transaction is hidden.
+            self.stdout.write(f"  oldest open transaction: {transaction}")
+        if snapshot:
+            self.stdout.write(f"  oldest snapshot: {snapshot}")
 
     def _write_journal_stats(self, stats: dict[str, Any]) -> None:
         last, lag = stats["last_write_s"], stats["index_lag_s"]

@@ -21,9 +21,10 @@ class RuntimeMixin(LineMixin):
         return now
 
     def stats(self) -> dict[str, JSON]:
-        """Return vacuum statistics for ``belay_jobs`` and details of the oldest other open transaction.
+        """Return vacuum statistics for ``belay_jobs``, the oldest other open transaction and the oldest snapshot.
 
         Row counts are estimates. ``vacuumed_s`` is the time since the last vacuum, or ``None`` if none ran.
+        ``snapshot_holder`` is ``session``, ``replica``, ``slot`` or ``prepared``. ``snapshot_age`` counts transactions.
         """
         [row] = self.session.run("server_stats")
         names = (
@@ -33,6 +34,10 @@ class RuntimeMixin(LineMixin):
             "transaction_s",
             "transaction_pid",
             "transaction_application",
+            "snapshot_holder",
+            "snapshot_name",
+            "snapshot_pid",
+            "snapshot_age",
         )
         return dict(zip(names, row, strict=True))
 

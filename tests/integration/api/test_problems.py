@@ -286,6 +286,24 @@ def test_long_transaction(postgres_server, monkeypatch):
         assert f"pg_terminate_backend({other.info.backend_pid})" in texts()
 
 
+@pytest.mark.postgres
+def test_dead_rows_name_the_holder_of_the_oldest_snapshot(postgres_server, monkeypatch):
+    monkeypatch.setattr("django_belay.problems.rules.MAX_DEAD_ROWS", 0)
+    monkeypatch.setattr("django_belay.problems.rules.MAX_DEAD_ROW_RATIO", 0)
+    dsn = psycopg.conninfo.make_conninfo(postgres_server.dsn, dbname=connection.settings_dict["NAME"])
+    with psycopg.connect(dsn, application_name="the report") as report:
+        report.execute("SELECT txid_current()")
+        with psycopg.connect(dsn, autocommit=True) as other:
+            other.execute("INSERT INTO belay_jobs (kind, queue, inserted_at) VALUES ('dead', 'q', now())")
+            other.execute("DELETE FROM belay_jobs WHERE kind = 'dead'")
+            other.execute("VACUUM (TRUNCATE false) belay_jobs")
+        call_command("belay_stats", stdout=(out := StringIO()))
+        holder = f"the report, process {report.info.backend_pid} ("
+    assert f"Its holder is {holder}" in out.getvalue()
+    assert f"oldest snapshot: {holder}" in out.getvalue()
+    assert "VACUUM" not in out.getvalue()
+
+
 def test_stats_command_reports_the_same_problems():
     def stats(*arguments):
         call_command("belay_stats", *arguments, stdout=(out := StringIO()))
