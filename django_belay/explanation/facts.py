@@ -26,6 +26,7 @@ from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
+from django_belay.queries.mismatches import is_mismatched
 from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED, list_compensations
@@ -40,6 +41,7 @@ from django_belay.records.reserved import (
     DIVERGED,
     ENQUEUED_JOBS,
     FAILED,
+    GAP,
     LOG_SIGNAL,
     REQUEST,
     SHARING,
@@ -50,6 +52,7 @@ from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import SHARED, find_holders
 from django_belay.storage.base import Storage
 
+from .errors import MISMATCHES, has_error
 from .handled_errors import read_handled_error, read_steps
 from .requests import read_requests, unanswered_requests
 from .states import count_unfinished, read_most_urgent, split_ready, with_display_state
@@ -165,6 +168,18 @@ class JobFacts:
     def is_unstarted_fork(self) -> bool:
         """Whether the job is a fork that has yet to get past the wait for its original."""
         return WAITED not in self.record_names and any(name.startswith(FOLLOWS) for name in self.record_names)
+
+    @property
+    def is_stopped_by_gap(self) -> bool:
+        """Whether the job has left a step history that a restore of the journal made incomplete."""
+        return (is_mismatched(self.job) or has_error(self.job, *MISMATCHES)) and GAP in self.record_names
+
+    @cached_property
+    def descendant_with_gap(self) -> Job | None:
+        """One of ``failed_descendants`` that has stopped for that reason."""
+        jobs = {job.pk: job for job in self.failed_descendants if has_error(job, *MISMATCHES)}
+        steps = Step.objects.using(self.job._state.db).filter(job_id__in=jobs, name=GAP).order_by("job_id")
+        return jobs.get(steps.values_list("job_id", flat=True).first())
 
     @cached_property
     def awaited_job(self) -> Job | None:
@@ -349,8 +364,10 @@ class JobFacts:
 
     @cached_property
     def record_names(self) -> frozenset[str]:
-        """The names of the records of approval requests, compensations, forks and the cleanup's progress."""
-        wanted = starts_with((REQUEST, DECLARED, SHARED, FOLLOWS, FORKED, WAITED, *cleanup.NOT_RESUMABLE))
+        """The names of the records of approval requests, compensations, forks, a restore and the cleanup's progress."""
+        wanted = starts_with(
+            (REQUEST, DECLARED, SHARED, FOLLOWS, FORKED, WAITED, GAP, *cleanup.NOT_RESUMABLE)
+        )
         return frozenset(self._steps.filter(wanted).values_list("name", flat=True))
 
     @property

@@ -20,6 +20,7 @@ from . import causes, handled_errors
 from .advice import Advice, Suggestion
 from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
 from .facts import JobFacts, is_over_budget
+from .gaps import advise_after_restore
 from .style import Style
 from .waits import MAX_LISTED, MAX_NAME_LOOKUPS
 
@@ -38,6 +39,7 @@ class Recovery:
         advice = (
             self._for_other_job()
             or self.for_cleanup_job()
+            or advise_after_restore(self.facts, self.style)
             or self._for_cleanup()
             or self._for_unstarted_fork()
             or self._for_handler()

@@ -210,6 +210,9 @@ class StatusSummary:
             yield self.style.format(text, count=format_number(remaining))
 
     def _paused(self) -> Iterator[str]:
+        if self.facts.is_stopped_by_gap:
+            yield _("Frozen because its step history is incomplete.")
+            return
         if is_mismatched(self.job):
             yield _("Frozen because its code doesn't match its step history.")
             return

@@ -15,6 +15,7 @@ from django_belay.records.shared_budget import shares_budget
 
 from .advice import Advice, Suggestion
 from .facts import RESUME, JobFacts, is_over_budget
+from .gaps import advise_after_restore
 from .mismatches import advise_mismatched
 from .recovery import Recovery
 from .relatives import advise_stopped, point_to_fork
@@ -29,6 +30,8 @@ def advise(facts: JobFacts, style: Style) -> Advice:
         advice = advise_stopped(facts, style)
     elif REPLACED in facts.markers and not job.is_finished:
         advice = point_to_fork(facts, style) or Advice()
+    elif after_restore := advise_after_restore(facts, style):
+        advice = after_restore
     elif is_mismatched(job):
         advice = advise_mismatched(facts, style)
     elif facts.awaited_job:
@@ -70,7 +73,7 @@ def has_effect(facts: JobFacts, action: str) -> bool:
                 facts.needs_approval or not (is_due or would_wait_again(job))
             )
         case "fork":
-            if REPLACED in facts.markers or job.kind.startswith(CLEANUP):
+            if REPLACED in facts.markers or job.kind.startswith(CLEANUP) or facts.is_stopped_by_gap:
                 return False
             return bool(job.has_steps or failed_steps(job) or facts.markers or facts.is_unstarted_fork)
         case "cancel":

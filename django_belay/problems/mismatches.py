@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django.db.models import Count, Max, Min
+from django.db.models import Count, Exists, Max, Min, OuterRef, Q
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -12,9 +12,11 @@ from django_belay._api.formatting import format_number
 from django_belay._platform import processes
 from django_belay.contract.outcome import DIFFERENCE, MISMATCH_SCOPE
 from django_belay.failures import stored_jobs
+from django_belay.models import Step
 from django_belay.problems.base import Link, Problem, format_name
 from django_belay.queries.last_error import LastError
 from django_belay.queries.mismatches import HeldUp, count_held_up
+from django_belay.records.reserved import GAP
 from django_belay.utils.printable import printable
 
 
@@ -28,13 +30,16 @@ class MismatchGroup:
     difference: str
     queue: str | None
     held_up: HeldUp
+    #: How many of them a restore of the journal may have left with an incomplete step history.
+    restored: int = 0
 
 
 def find_mismatch_groups() -> list[MismatchGroup]:
     """Return the groups, largest first."""
     jobs = stored_jobs().order_by()
     totals = jobs.mismatched().values_list("kind", "await_scope")
-    rows = list(totals.annotate(Count("pk"), Min("pk"), Min("queue"), Max("queue")))
+    restored = Count("pk", filter=Q(Exists(Step.objects.filter(job_id=OuterRef("pk"), name=GAP))))
+    rows = list(totals.annotate(Count("pk"), Min("pk"), Min("queue"), Max("queue"), restored=restored))
     if not rows:
         return []
     examples = jobs.filter(pk__in=[row[3] for row in rows])
@@ -48,8 +53,9 @@ def find_mismatch_groups() -> list[MismatchGroup]:
             difference=differences.get(job_id, ""),
             queue=first_queue if first_queue == last_queue else None,
             held_up=held_up.get((kind, scope), HeldUp()),
+            restored=restored_count,
         )
-        for kind, scope, count, job_id, first_queue, last_queue in rows
+        for kind, scope, count, job_id, first_queue, last_queue, restored_count in rows
     )
     return sorted(groups, key=lambda group: (-group.count, group.kind, group.scope))
 
@@ -61,12 +67,21 @@ def describe_group(group: MismatchGroup) -> Problem:
         "%(count)s %(kind)s jobs are frozen because their code doesn't match their step history.",
         group.count,
     )
+    advice = _("Roll back or fix the code, and then run: %(command)s") % {
+        "command": printable(format_command(group.kind))
+    }
+    if group.restored == group.count:
+        summary = ngettext(
+            "%(count)s %(kind)s job is frozen because a restore of the journal left its step history incomplete.",
+            "%(count)s %(kind)s jobs are frozen because a restore of the journal left their step history incomplete.",
+            group.count,
+        )
+        advice = _("Open each job to see how to finish it.")
     sentences = (
         summary % {"count": format_number(group.count), "kind": kind},
         printable(group.difference),
         describe_held_up(group.held_up),
-        _("Roll back or fix the code, and then run: %(command)s")
-        % {"command": printable(format_command(group.kind))},
+        advice,
     )
     query = {"state": "mismatched", "kind": group.kind, "await_scope": group.scope}
     key = f"mismatch:{group.kind}:{group.scope.removeprefix(MISMATCH_SCOPE)}"

@@ -118,6 +118,8 @@ CALL_KEY = _step(
     _HIDDEN,
     _NOT_FORKED,
 )
+#: It has that prefix for the same reason.
+GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 THROTTLED = _step(

@@ -274,7 +274,7 @@ def test_journals_and_backups_move_between_windows_and_linux(project):
             def run(*arguments):
                 call_command("belay_journal", *arguments, "--validated-filesystem")
 
-            run("backup", "db.sqlite3.belay/store", f"b{{number}}", f"b{{number}}.json")
+            run("backup", "db.sqlite3.belay/store", f"b{{number}}", f"b{{number}}.json", f"--with-database=b{{number}}.db")
             run("compact")
             run("salvage", f"b{{number}}", f"s{{number}}")
             if number:

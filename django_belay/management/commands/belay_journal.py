@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from datetime import timedelta
 from operator import attrgetter
@@ -21,6 +21,7 @@ from django_belay._platform import files
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
+from django_belay.management.database_copy import DatabaseBackup, DatabaseRestore, find_database
 from django_belay.management.journal_access import recover_journal, release_idle_owner
 from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
 from django_belay.management.progress import ProgressBar
@@ -53,6 +54,10 @@ EXIT_USAGE = 2
 _SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention", "extension_records")
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
 _DECODE_ADVICE = "Check KIND and the bytes. See docs/internals/store-v2.md for the expected format."
+_DATABASE_HELP = {
+    "backup": "Also copy the project's SQLite database to this new file, at the same moment as the store.",
+    "restore": "Also restore the project's SQLite database from this file. The database must not exist.",
+}
 _HOUR = timedelta(hours=1)
 _STDIN_CHUNK = 1 << 20
 
@@ -181,22 +186,42 @@ class Command(PrintingCommand):
         return {**asdict(report), "epoch_id": report.epoch_id.hex(), "retention": str(retention)}
 
     def do_backup(self, options: dict[str, Any]) -> dict[str, Any]:
-        source, destination, catalog = (
-            _absolute(options[name], name.upper()) for name in ("source", "destination", "catalog")
-        )
-        limits = CopyOptions(
-            **_get_write_settings(options["destination"], options),
-            max_files=options["max_files"],
-            max_bytes=options["max_bytes"],
-        )
-        if options["action"] == "backup":
-            if not files.CAN_REPLACE_OPEN_FILES:  # Only a store that is not in use can be copied.
-                release_idle_owner(source)
-            return asdict(backup(source, destination, catalog, limits, progress=self._copy_progress()))
-        verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
-        return asdict(restore(source, destination, catalog, verify, limits, progress=self._copy_progress()))
+        source, destination, catalog, limits = _get_copy_arguments(options)
+        database = None
+        if options["with_database"] is not None:
+            copy = _absolute(options["with_database"], "--with-database")
+            database = DatabaseBackup(
+                find_database(source), copy, limits, self._copy_progress("database bytes")
+            )
+        if not files.CAN_REPLACE_OPEN_FILES:  # Only a store that is not in use can be copied.
+            release_idle_owner(source)
+        progress = self._copy_progress()
+        with database.open(source, destination, catalog) if database else nullcontext():
+            report = backup(source, destination, catalog, limits, companion=database, progress=progress)
+        return {**asdict(report), **(database.describe() if database else {})}
 
-    do_restore = do_backup
+    def do_restore(self, options: dict[str, Any]) -> dict[str, Any]:
+        source, destination, catalog, limits = _get_copy_arguments(options)
+        verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
+        journal = _find_own_journal(destination)
+        if journal and not journal.directory.exists():
+            journal.prepare()
+        database = None
+        if options["with_database"] is not None:
+            copy = _absolute(options["with_database"], "--with-database")
+            database = DatabaseRestore(
+                copy, find_database(destination), limits, self._copy_progress("database bytes")
+            )
+        progress = self._copy_progress()
+        with database.open(source, destination, catalog) if database else nullcontext():
+            report = restore(
+                source, destination, catalog, verify, limits, companion=database, progress=progress
+            )
+        if database:
+            return {**asdict(report), "database": database.destination}
+        if journal:
+            journal.save_restore_time(_now_ms())
+        return asdict(report)
 
     def do_salvage(self, options: dict[str, Any]) -> dict[str, Any]:
         if [options["source"], options["destination"]].count(None) != (2 if options["replace"] else 0):
@@ -313,6 +338,7 @@ class Command(PrintingCommand):
         parser.add_argument("catalog", help="The checksum file to write, outside source and destination.")
         if name == "restore":
             parser.add_argument("--verify", help="The catalog that was written with the backup. Required.")
+        parser.add_argument("--with-database", metavar="FILE", help=_DATABASE_HELP[name])
         defaults = CopyOptions()
         parser.add_argument(
             "--max-files",
@@ -443,12 +469,31 @@ class Command(PrintingCommand):
 
         return pace
 
-    def _copy_progress(self) -> Callable[[int, int], None] | None:
+    def _copy_progress(self, unit: str = "bytes") -> Callable[[int, int], None] | None:
         bar = self.bar
         if bar is None:
             return None
         bar.show(0, 1, "reading the source", step="read")
-        return lambda done, total: bar.show(done, total, f"{done:,} of {total:,} bytes copied", step="copied")
+        return lambda done, total: bar.show(done, total, f"{done:,} of {total:,} {unit} copied", step=unit)
+
+
+def _get_copy_arguments(options: dict[str, Any]) -> tuple[str, str, str, CopyOptions]:
+    source, destination, catalog = (
+        _absolute(options[name], name.upper()) for name in ("source", "destination", "catalog")
+    )
+    limits = CopyOptions(
+        **_get_write_settings(options["destination"], options),
+        max_files=options["max_files"],
+        max_bytes=options["max_bytes"],
+    )
+    return source, destination, catalog, limits
+
+
+def _find_own_journal(store: str) -> JournalDirectory | None:
+    """Return the configured journal if this is its store, even if other settings are invalid."""
+    options = conf.get_for_checks().journal
+    journal = JournalDirectory(Path(options.directory)) if options else None
+    return journal if journal and journal.store == Path(store) else None
 
 
 def _get_write_settings(path: str, options: dict[str, Any]) -> dict[str, Any]:

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import threading
@@ -28,7 +27,6 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
 from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
-from tests.prerequisites import missing_tool
 from tests.projects.guides.guide import GUIDES, find_blocks
 
 pytestmark = pytest.mark.slow
@@ -414,35 +412,36 @@ def test_journal(guide, project):
 
 
 @pytest.mark.full
-def test_journal_recovery(guide, project, request):
-    if not shutil.which("sqlite3"):
-        missing_tool(request.config, "The sqlite3 program is not installed.")
-    options = {"directory": str(project.path / "var/belay"), "durability": "write", "auto_serve": False}
+def test_journal_recovery(guide, project):
+    options = {
+        "directory": str(project.path / "db.sqlite3.belay"),
+        "durability": "write",
+        "auto_serve": False,
+    }
     storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(project.path / "db.sqlite3")}
-    between = """python manage.py belay_enqueue shop.add --input '{"a": 5}'"""
-    # Only a backup inside the journal's directory may be in a temporary directory.
-    changes = {"/backup/": "var/belay/", "\nsqlite3 -cmd": f"\n{between}\nsqlite3 -cmd"}
+    changes = {" --with-database /": " --durability write --with-database /", "/backup/": "copy-"}
     settings = f"BELAY['STORAGE'] = {storage!r}; DATABASES = {{'default': {database!r}}}"
-    guide.open(adapt(guide, "journal-recovery.md", changes), jobs=ADD, settings=settings, worker=False)
+    page = adapt(guide, "journal-recovery.md", changes)
+    guide.open(page, jobs=ADD, settings=settings, worker=False)
     guide.execute("add.enqueue(); add.enqueue(); connection.close()")
     assert "jobs: 2\n" in guide.run_next()
     project.python("add.enqueue(6)")  # This job is in neither copy.
     guide.run_next()
     list_jobs = "print([(one.state, one.job.input.get('a', 1)) for one in client.list_jobs()])"
-    restored = str([("ready", 5), ("ready", 1), ("ready", 1)])
+    restored = str([("ready", 1), ("ready", 1)])
     assert project.python(list_jobs) == restored
 
     def append_to_last_segment(data):
-        with max(project.path.glob("var/belay/store/**/segments/*.tay")).open("ab") as segment:
+        with max(project.path.glob("db.sqlite3.belay/store/**/segments/*.tay")).open("ab") as segment:
             segment.write(data)
 
     append_to_last_segment(bytes(100))  # An interrupted write
-    damaged = project.manage("belay_journal", "verify", "var/belay/store", check=False)
+    damaged = project.manage("belay_journal", "verify", "db.sqlite3.belay/store", check=False)
     assert damaged.returncode == 1
     assert "salvage --replace" in damaged.stderr
     guide.run_next()
-    assert list(project.path.glob("var/belay/store.damaged-*"))
+    assert list(project.path.glob("db.sqlite3.belay/store.damaged-*"))
     assert "verify: ok" in guide.run_next()
 
     append_to_last_segment(b"damage" * 100)
@@ -495,9 +494,11 @@ def test_postgresql(guide, project):
     plan, applied = guide.run_next().splitlines()
     assert matches(f"Would apply …{index}…\nApplied …{index}…", f"{plan}\n{applied}")
 
-    project.sql("VACUUM belay_jobs")
     with project.connect() as report:
         report.execute("SET application_name = pg_dump; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        project.sql("SELECT txid_current()")
+        project.sql("SELECT txid_current()")
+        project.sql("VACUUM belay_jobs")
         output = guide.run_next()
         assert matches(re.sub(r"\d+([,.]\d+)?", "…", find_blocks(page, "text")[0]), output), output
         assert f"process {report.info.backend_pid}" in output

@@ -50,7 +50,7 @@ from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverge
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.compensations import without_repeats
 from django_belay.records.handled_error import RETRY_HINT
-from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
+from django_belay.records.reserved import EFFECTS, GAP, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
 if TYPE_CHECKING:
@@ -276,6 +276,8 @@ class Calls:
 
     def diverge(self, problem: str, cure: str) -> None:
         """Report a divergence or, with ``STRICT_REPLAY``, stop the run by raising. This does not block."""
+        if cure == path_checks.CURE and GAP in self.history.steps:
+            cure = path_checks.AFTER_RESTORE
         try:
             self.steps.divergences.add(problem, cure)
         except ReplayDiverged as error:
@@ -284,6 +286,10 @@ class Calls:
 
     def mismatch(self, error: Exception, difference: str) -> Exception:
         """Return an error that shows that the code doesn't match the history. If that freezes jobs, stop the run."""
+        if GAP in self.history.steps:
+            error.args = (
+                f"Job {self._run.job.id} left its step history. {difference} {path_checks.AFTER_RESTORE}",
+            )
         self.steps.divergences.mark(error, difference)
         if self.steps.divergences.freezes:
             self.request_stop(error)

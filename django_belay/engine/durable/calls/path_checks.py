@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
 
 CURE = "Read changing values, such as a model's status, a query's results or the time, in a step. Guard a code change with patched()."
+#: Replaces the advice to change the code of a job that has a ``GAP`` record.
+AFTER_RESTORE = "The journal was restored from a backup that may lack some of this job's calls."
 
 
 class RetryInNewRun(Snooze):

@@ -14,9 +14,9 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from django_belay._platform import files as platform_files
 from django_belay.exceptions import JournalLocked
@@ -26,7 +26,7 @@ from django_belay.storage.journal.format.segment import parse_segment_name
 from . import disk, layout
 from .disk import Directory, File
 from .filesystem import Durability, check_durable, get_filesystem_type
-from .live import open_live_files
+from .live import LiveFiles, open_live_files
 from .ownership import acquire
 
 _MAX_DEPTH: Final = 8
@@ -61,6 +61,16 @@ class CopyReport:
     catalog: str
 
 
+class Companion(Protocol):
+    """Other data that is copied with a store."""
+
+    def fix_moment(self) -> AbstractContextManager[None]:
+        """Keep the data from changing during a short block, and then copy it as it was in that block."""
+
+    def publish(self) -> None:
+        """Make the copy durable and give it its name."""
+
+
 def backup(
     source: str,
     destination: str,
@@ -68,24 +78,32 @@ def backup(
     options: CopyOptions | None = None,
     *,
     verify: str | None = None,
+    companion: Companion | None = None,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
     """Copy a store, even one that is in use, to a new directory, and write a catalog of the copied files.
 
-    ``verify`` is the path of a catalog that the source must match.
+    ``verify`` is the path of a catalog that the source must match. The catalog is written last, so it exists only
+    if the copies of the store and of any ``companion`` are complete.
 
     Raises:
         JournalError: The copy failed. The source is unchanged, and a partial copy is not removed.
     """
     options = options or CopyOptions()
     _check_paths(source, destination, catalog, verify)
-    with (
-        _open_source(source, may_be_live=verify is None) as (root, live),
-        closing(_open_parent(destination)) as parent,
-        closing(_open_parent(catalog)) as folder,
-        disk.wrap_os_errors(destination),
-    ):
-        check_durable(parent, options.durability, validated=options.validated_filesystem)
+    # A lock on the store would keep an owner from starting for as long as the companion is copied.
+    is_unlocked = companion is not None and verify is None and platform_files.CAN_REPLACE_OPEN_FILES
+    with ExitStack() as stack:
+        with companion.fix_moment() if companion else nullcontext():
+            opening = (
+                _open_unlocked(source) if is_unlocked else _open_source(source, may_be_live=verify is None)
+            )
+            root, live_files = stack.enter_context(opening)
+            parent = stack.enter_context(closing(_open_parent(destination)))
+            folder = stack.enter_context(closing(_open_parent(catalog)))
+            stack.enter_context(disk.wrap_os_errors(destination))
+            check_durable(parent, options.durability, validated=options.validated_filesystem)
+        live = live_files.measure() if live_files else {}
         files = _list_files(root, live, options)
         if verify is not None:
             _check_catalog(files, verify)
@@ -105,6 +123,8 @@ def backup(
         )
         if _list_files(root, live, options) != files:
             raise journal_error("changed_view", "source_changed", path=source)
+        if companion is not None:
+            companion.publish()
         content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
         data = (json.dumps(content, sort_keys=True, separators=(",", ":")) + "\n").encode()
         with disk.wrap_os_errors(catalog):
@@ -121,12 +141,15 @@ def restore(
     verify: str | None,
     options: CopyOptions | None = None,
     *,
+    companion: Companion | None = None,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
     """Check a backup against the catalog file ``verify``, then copy it to a new directory."""
     if verify is None:
         raise journal_error("argument", "restore_catalog_required")
-    return backup(source, destination, catalog, options, verify=verify, progress=progress)
+    return backup(
+        source, destination, catalog, options, verify=verify, companion=companion, progress=progress
+    )
 
 
 def _check_paths(source: str, destination: str, catalog: str, verify: str | None) -> None:
@@ -152,20 +175,26 @@ def _check_paths(source: str, destination: str, catalog: str, verify: str | None
 
 
 @contextmanager
-def _open_source(path: str, *, may_be_live: bool) -> Iterator[tuple[Directory, dict[File, int]]]:
-    """Lock a store and yield its root. If it is in use, yield its open files and their sizes too."""
+def _open_source(path: str, *, may_be_live: bool) -> Iterator[tuple[Directory, LiveFiles | None]]:
+    """Lock a store and yield its root. If it is in use, yield its open files too."""
     with ExitStack() as stack, disk.wrap_os_errors(path):
         try:
-            root, live = stack.enter_context(acquire(path)).root, {}
+            root, live = stack.enter_context(acquire(path)).root, None
         except JournalLocked as error:
             if not may_be_live:
                 raise journal_error("ownership_busy", "source_owned", path=path) from error
             if not platform_files.CAN_REPLACE_OPEN_FILES:  # The open files would make a compaction fail.
                 finding = "a store that is in use cannot be backed up on Windows"
                 raise journal_error("ownership_busy", "source_owned", path=path, finding=finding) from error
-            root = stack.enter_context(closing(disk.open_path(path)))
-            live = open_live_files(root, stack)
+            root, live = stack.enter_context(_open_unlocked(path))
         yield root, live
+
+
+@contextmanager
+def _open_unlocked(path: str) -> Iterator[tuple[Directory, LiveFiles | None]]:
+    with ExitStack() as stack, disk.wrap_os_errors(path):
+        root = stack.enter_context(closing(disk.open_path(path)))
+        yield root, open_live_files(root, stack)
 
 
 def _list_files(root: Directory, live: dict[File, int], options: CopyOptions) -> dict[str, Entry]:

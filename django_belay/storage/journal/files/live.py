@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
 from typing import Final
 
 from django_belay._platform import files
@@ -23,15 +24,36 @@ from .generations import open_generation, recheck_generation
 _RETRIES: Final = 20
 
 
-def open_live_files(root: Directory, stack: ExitStack) -> dict[File, int]:
-    """Return the files and the number of bytes to copy from each. ``stack`` closes them."""
+@dataclass(frozen=True, slots=True)
+class LiveFiles:
+    """A store's open files, with the sizes that they had at one moment. The last one is the active segment."""
+
+    sizes: dict[File, int]
+    last_id: int
+    store_id: bytes
+
+    def measure(self) -> dict[File, int]:
+        """Return the number of bytes to copy from each file. This reads the whole of the last one."""
+        last = next(reversed(self.sizes))
+        scan = disk.scan(last, self.sizes[last], self.last_id, self.store_id, is_last=True)
+        try:
+            deque(scan, maxlen=0)
+        except JournalError as error:
+            if error.kind != "incomplete_tail" or scan.header is None:
+                raise with_location(error, path=last.path) from None
+            return {**self.sizes, last: scan.position}
+        return self.sizes
+
+
+def open_live_files(root: Directory, stack: ExitStack) -> LiveFiles:
+    """Open the files without reading their records. ``stack`` closes them."""
     for _ in range(_RETRIES):
         with suppress(JournalError, FileNotFoundError):  # A rotation or compaction changed a directory.
             return _open_files(root, stack)
     return _open_files(root, stack)
 
 
-def _open_files(root: Directory, stack: ExitStack) -> dict[File, int]:
+def _open_files(root: Directory, stack: ExitStack) -> LiveFiles:
     with closing(open_generation(root)) as generation, ExitStack() as opened:
         last_id = max(len(layout.list_segments(generation.segments)), generation.manifest.tail_segment_id)
         names = [(root, name) for name in (layout.LOCK, layout.MARKER, layout.CURRENT)]
@@ -45,12 +67,5 @@ def _open_files(root: Directory, stack: ExitStack) -> dict[File, int]:
         files.lock(last.fd)  # Wait for the end of a batch. See writer_process.append().
         sizes[last] = os.fstat(last.fd).st_size
         files.unlock(last.fd)
-        scan = disk.scan(last, sizes[last], last_id, generation.store_id, is_last=True)
-        try:
-            deque(scan, maxlen=0)
-        except JournalError as error:
-            if error.kind != "incomplete_tail" or scan.header is None:
-                raise with_location(error, path=last.path) from None
-            sizes[last] = scan.position
         stack.push(opened.pop_all())
-    return sizes
+    return LiveFiles(sizes, last_id, generation.store_id)

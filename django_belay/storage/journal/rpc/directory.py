@@ -49,6 +49,7 @@ _STATUS_FILE: Final = "owner.json"
 _STATUS_LOCK: Final = "owner.lock"
 _ID_LIMIT_FILE: Final = "ids"
 _DATABASE_FILE: Final = "database.id"
+_RESTORE_FILE: Final = "store.restored-at"
 _OWN_FILES: Final = (
     "store", "store.*", "run", "importing", "index.sqlite3*", "history.sqlite3*", "database.id", ".gitignore",
     ".store*-finished.sqlite3",
@@ -171,6 +172,16 @@ class JournalDirectory:
             if not self.run.exists():
                 self.prepare()
             self._write_lines(_DATABASE_FILE, sorted(identity))
+
+    def read_restore_time(self) -> int:
+        """Return when the store was last restored without its database, in milliseconds, or else 0."""
+        try:
+            return int((self.directory / _RESTORE_FILE).read_bytes())
+        except (OSError, ValueError):
+            return 0
+
+    def save_restore_time(self, now_ms: int) -> None:
+        disk.write_file(self.directory / _RESTORE_FILE, f"{now_ms}\n")
 
     def _write_lines(self, name: str, lines: list[str]) -> None:
         temp_path = self.run / f"{name}.{os.urandom(8).hex()}"

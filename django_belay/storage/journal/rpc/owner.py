@@ -168,6 +168,7 @@ class Owner:
             )
             storage.prune_on_startup(options.retention, now=now)
             ready_at = now + timedelta(seconds=reporter.elapsed_s)
+            storage.restored_at_ms = journal_dir.read_restore_time()
             storage.memory.ids.take = journal_dir.take_ids
             with suppress(JournalError):  # The store must open on a full disk.
                 storage.memory.ids.allocate(floor_ms(ready_at))  # Moves the counter past the stored IDs.

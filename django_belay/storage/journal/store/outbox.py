@@ -30,8 +30,8 @@ from typing import Any, Final, cast
 from django_belay.contract.actions import Action
 from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
-from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
-from django_belay.storage.base import Inserted, Storage
+from django_belay.records.reserved import GAP, MERGED_SCOPE, REJECTED_SCOPE
+from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.writes import Enqueue, Entry, RecordStep, Write
 from django_belay.utils.log import get_logger
@@ -39,6 +39,7 @@ from django_belay.utils.log import get_logger
 from . import responses
 from .operations import Operations, atomic, locked
 from .restored import freeze_newer_jobs, list_marked, release_keys, remove_mark
+from .steps import add_steps
 from .timestamps import floor_ms
 from .transaction import Transaction
 from .transitions import signal_key, write_signal
@@ -68,6 +69,9 @@ class OutboxRow:
 
 
 class OutboxOperations(Operations):
+    #: When the store was last restored without its database, or 0.
+    restored_at_ms = 0
+
     @write(repeatable=True)
     def apply_entry(self, entry: Entry, *, is_late: bool, now: datetime) -> JSON:
         """Apply a write unless it has been applied, and return its packed result.
@@ -117,6 +121,7 @@ class OutboxOperations(Operations):
             try:
                 if isinstance(change, RecordStep):
                     self._insert_early(change.job_id, rows)
+                    self._transact("write", now, partial(self._mark_gap, change, row.at))
                 at = row.at if _has_time_of_call(change) else now
                 self._transact("write", at, partial(self._deliver, chain, start, row))
             except Exception as error:
@@ -156,6 +161,19 @@ class OutboxOperations(Operations):
         for row in rows:
             if row.entry and isinstance(row.entry.write, Enqueue) and job_id in row.entry.write.ids:
                 self._transact("write", row.at, partial(self._apply_once, row.entry))
+
+    def _mark_gap(self, change: RecordStep, at: datetime, txn: Transaction) -> None:
+        """Mark a job whose step comes back after a restore. Its other records from that time have no rows.
+
+        The step is either older than ``belay_journal restore``, or belongs to a job that has never started.
+        """
+        job = txn.find(change.job_id)
+        if job is None or not (floor_ms(at) < self.restored_at_ms or job["started_at"] is None):
+            return
+        names = self.memory.get_step_keys(change.job_id)
+        if change.step.name not in names and GAP not in names:
+            add_steps(txn, change.job_id, [NewStep(name=GAP, value=b"null")])
+            txn.is_new_work = False
 
     def _apply_once(self, entry: Entry, txn: Transaction) -> None:
         if not _was_applied(txn, entry):
