@@ -401,13 +401,13 @@ def storage_for_drain() -> Iterator[Storage]:
     session = client.session
     if session.would_begin():
         with closing(_postgres_store(worker_session())) as storage:
-            storage.turns = client.storage.turns  # Each drain() continues where the last one stopped.
+            storage.rotations = client.storage.rotations  # Each drain() continues where the last one stopped.
             yield storage
         return
     session.connection.inc_thread_sharing()
     try:
         storage = _postgres_store(SharedSession(session.connection))
-        storage.turns = client.storage.turns
+        storage.rotations = client.storage.rotations
         yield storage
     finally:
         session.connection.dec_thread_sharing()

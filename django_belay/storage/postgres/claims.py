@@ -30,10 +30,10 @@ from django_belay.storage.postgres.bookmark import (
 )
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
+from django_belay.storage.postgres.rotation import Rotation
 from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import Params, Reply, Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
-from django_belay.storage.postgres.turns import Turns
 
 # A partitioned claim first ranks WIDTH_FACTOR times as many jobs as it wants. If too few of them can run, it
 # goes on with WIDTH_GROWTH times as many, up to MAX_WIDTH.
@@ -49,9 +49,9 @@ MAX_WAIT_MS = 1_000
 
 class ClaimMixin(BookmarkMixin):
     @cached_property
-    def turns(self) -> defaultdict[str, Turns]:
-        """Whose turn it is in each fair queue."""
-        return defaultdict(Turns)
+    def rotations(self) -> defaultdict[str, Rotation]:
+        """The rotation of each fair queue."""
+        return defaultdict(Rotation)
 
     def ack_and_claim(
         self,
@@ -69,7 +69,7 @@ class ClaimMixin(BookmarkMixin):
         if limited_demand is not None:
             lease = _lease_params(round_, now)
             locked = _LimitedClaim(
-                self.session, bookmarks, self.turns, limited_demand, lease, from_start=from_start
+                self.session, bookmarks, self.rotations, limited_demand, lease, from_start=from_start
             )
         return _claim(self.session, bookmarks, acks, round_, demands, limited, locked, now)
 
@@ -170,7 +170,7 @@ class _LimitedClaim:
         self,
         session: Session,
         bookmarks: Mapping[str, Bookmark],
-        turns: Mapping[str, Turns],
+        rotations: Mapping[str, Rotation],
         wanted: LimitedDemand,
         lease: Params,
         *,
@@ -185,11 +185,11 @@ class _LimitedClaim:
         self._take = wanted.demand.take
         self._width = max(self._take, 1) * WIDTH_FACTOR
         self._params = {**lease, **_limit_params(wanted, self._now)}
-        self._turns = turns[self.queue] if wanted.limits.fair else None
+        self._rotation = rotations[self.queue] if wanted.limits.fair else None
         self._may_share_search = not from_start
         self._search: Reply | None = None  # The search for the next keys in the last try.
-        if self._turns:
-            self._turns.check_index(session, self._params)
+        if self._rotation:
+            self._rotation.check_index(session, self._params)
 
     def lock(self, transaction: Transaction) -> None:
         # Inside a caller's transaction, the lock timeout would remain in effect after this call.
@@ -205,8 +205,8 @@ class _LimitedClaim:
         if self._bookmark.passed:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
             self._throttled = transaction.send(name, params | floor_params(self._bookmark.get_floor()))
-        if self._turns:
-            self._search, extra = self._turns.prepare(
+        if self._rotation:
+            self._search, extra = self._rotation.prepare(
                 transaction, params, may_share=self._may_share_search, use_floor=self._bookmark.has_dead_rows
             )
             name = "claim_fair_sliced" if is_strict else "claim_fair"
@@ -217,8 +217,8 @@ class _LimitedClaim:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
 
         def claim_again(transaction: Transaction) -> Reply:
-            if self._turns:
-                self._turns.discard_search()
+            if self._rotation:
+                self._rotation.discard_search()
             self.lock(transaction)
             return self.send(transaction)
 
@@ -243,11 +243,11 @@ class _LimitedClaim:
 
     def _needs_new_search(self, rows: Rows) -> bool:
         """Return whether a fair claim got no jobs because its search was used up, or began above a waiting job."""
-        if self._turns is None or any(row[0] is not None for row in rows):
+        if self._rotation is None or any(row[0] is not None for row in rows):
             return False
         _, (_, admitted, *_, priority, ready_at, job_id, is_missed) = _split(rows)
         if is_missed:
-            self._turns.floor = Floor.below(priority, ready_at, job_id, now=self._now)
+            self._rotation.floor = Floor.below(priority, ready_at, job_id, now=self._now)
         return bool(is_missed) or (self._search is None and admitted > 0)
 
     def _read(self, rows: Rows, jobs: list[Job]) -> bool:
@@ -267,15 +267,15 @@ class _LimitedClaim:
         self._bookmark.passed = list(set(passed).union(*(keys for row in self._throttled() for keys in row)))
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
-        if self._turns:
+        if self._rotation:
             turns, candidates, *front, _ = scan[8:]
             if front[0] is not None:
-                self._turns.floor = Floor.below(*front, now=self._now)
-            self._turns.advance(
+                self._rotation.floor = Floor.below(*front, now=self._now)
+            self._rotation.advance(
                 self._search, orjson.loads(turns or "[]"), candidates, {job.id for job in claimed}
             )
             if not has_more and not self._bookmark.passed:
-                self._turns.restart()
+                self._rotation.restart()
         if is_blocked := bool(has_more and len(claimed) < admitted):
             self._bookmark.add_cost(ROUND_TRIP_COST + self._width * ROW_COST)
         return is_blocked

@@ -48,7 +48,7 @@ class ReadyQueue:
         self._scheduled: list[tuple[int, int]] = []
         self._partition: Partition | None = None
         # For each priority, the keys with due jobs in the order of their turns. The first fair claim builds it.
-        self._turns: defaultdict[int, OrderedDict[str, None]] | None = None
+        self._rotations: defaultdict[int, OrderedDict[str, None]] | None = None
 
     def push(self, row: Row) -> None:
         heapq.heappush(self._scheduled, (make_entry(row)[1], row["id"]))
@@ -92,7 +92,7 @@ class ReadyQueue:
             return admit_under_global_limit(per_key, busy[key], demand=get_room(key))
 
         if fair:
-            return self._take_in_turns(count, now_ms, busy, admit)
+            return self._take_in_rotation(count, now_ms, busy, admit)
         room: dict[str, int] = {}
         taken: dict[int, Row] = {}  # The heaps may contain duplicates.
         full = set()
@@ -110,14 +110,14 @@ class ReadyQueue:
             heapq.heappush(self._heads, head)
         return list(taken.values())
 
-    def _take_in_turns(
+    def _take_in_rotation(
         self, count: int, now_ms: int, busy: Counter[str], admit: Callable[[str], int]
     ) -> list[Row]:
         """Give each slot to the key with the fewest running jobs, and send that key to the end of the line."""
-        if self._turns is None:
-            self._turns = defaultdict(OrderedDict)
+        if self._rotations is None:
+            self._rotations = defaultdict(OrderedDict)
             for entry, key in sorted((entry, key) for key, heap in self._due.items() for entry in heap):
-                self._turns[entry[0]].setdefault(key)
+                self._rotations[entry[0]].setdefault(key)
         room: dict[str, int] = {}
         taken: dict[int, Row] = {}
 
@@ -126,7 +126,7 @@ class ReadyQueue:
                 room[key] = admit(key)
             return room[key] > 0
 
-        for _priority, line in sorted(self._turns.items()):
+        for _priority, line in sorted(self._rotations.items()):
             waiting: list[tuple[int, int, str]] = []
             while len(taken) < count:
                 if not waiting:  # This many keys include an idle one for each slot, if the line has them.
@@ -190,18 +190,18 @@ class ReadyQueue:
             heapq.heappush(self._heads, (heap[0], key))
         else:
             del self._due[key]
-        if self._turns is not None and (not heap or heap[0][0] != priority):
-            del self._turns[priority][key]
-            if not self._turns[priority]:
-                del self._turns[priority]
+        if self._rotations is not None and (not heap or heap[0][0] != priority):
+            del self._rotations[priority][key]
+            if not self._rotations[priority]:
+                del self._rotations[priority]
 
     def _add(self, entry: Entry, key: str) -> None:
         heap = self._due.setdefault(key, [])
         if not heap or entry < heap[0]:
             heapq.heappush(self._heads, (entry, key))
         heapq.heappush(heap, entry)
-        if self._turns is not None:
-            self._turns[entry[0]].setdefault(key)
+        if self._rotations is not None:
+            self._rotations[entry[0]].setdefault(key)
 
     def _collect_due(self, now_ms: int) -> None:
         """Move the jobs that have become due to the heap for their partition key."""
@@ -222,7 +222,7 @@ class ReadyQueue:
             return
         self._partition = partition
         entries = {entry for heap in self._due.values() for entry in heap}
-        self._due, self._heads, self._turns = {}, [], None
+        self._due, self._heads, self._rotations = {}, [], None
         for entry in sorted(entries):
             if (row := self._find(entry[3])) is not None:
                 self._add(entry, self._key(row))

@@ -1,4 +1,4 @@
-"""Remember whose turn it is in a fair queue.
+"""Remember which keys of a fair queue come next.
 
 The hashes of a queue's keys form a ring, and each priority has a cursor on it. A claim compares the first jobs of
 the keys after the cursor with the queue's oldest jobs. Within a priority, it prefers the key with the fewest
@@ -57,7 +57,7 @@ class _Search:
 
 
 @dataclass(slots=True)
-class Turns:
+class Rotation:
     """One fair queue's cursors in one process.
 
     Attributes:
