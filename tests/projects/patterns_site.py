@@ -200,7 +200,7 @@ FILES = {
         from django.core.management import call_command
         from django.test import Client
         from django.utils import timezone
-        from django_belay import client, get_job
+        from django_belay import client, get_job, schedules
 
         import shop.clock
         from albums.jobs import resize_photos

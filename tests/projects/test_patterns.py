@@ -307,6 +307,11 @@ def test_nightly_sync_skips_only_tenants_whose_sync_is_unfinished(site):
     def pages(*tenants):
         return [f"tenant {tenant} page {number}" for tenant in tenants for number in (1, 2, 3)]
 
+    # A night that passes before the worker first reads its schedules is not caught up.
+    site.until(lambda: "Starting worker" in site.project.log())
+    site("schedules.put('probe', '@every 1s', 'customers.sync_all') and None")
+    site.until(lambda: site("schedules.get('probe').last_slot is not None"))
+    site("schedules.delete('probe')")
     assert run_a_night() == []
     site("[Tenant.objects.create(pk=pk).pk for pk in (1, 2)]")
     assert run_a_night() == pages(1, 2)
