@@ -127,6 +127,10 @@ class Contended(Unavailable):
     """Another transaction holds a required lock. Nothing was written, and a retry may succeed."""
 
 
+class StatementTimeout(Unavailable):
+    """The database is running, but cancelled a statement, usually because it took too long."""
+
+
 class Conflict(StorageError):
     """A write conflicted with an existing row. Nothing was written."""
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from django_belay.contract.backoff import ExponentialBackoff
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import describe_outage, worker_log
 from django_belay.exceptions import Unavailable
 from django_belay.utils.log import SafeLogger
 
@@ -71,7 +71,9 @@ class Loop:
             except Unavailable as error:
                 if not is_down:
                     is_down = True
-                    self._log.warning("Storage is unavailable; the %s loop will retry: %s", self.name, error)
+                    self._log.warning(
+                        "%s; the %s loop will retry: %s", describe_outage(error), self.name, error
+                    )
                 delay_s = backoff.next_s()
             except BaseException:  # User code, such as a schedule's callable, may raise SystemExit.
                 self._log.exception("Unexpected error in the %s loop; retrying.", self.name)

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.run import Run
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import describe_outage, worker_log
 from django_belay.exceptions import Unavailable
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ class _OutageLog:
         with self._lock:
             self._count += 1
             if self._count == 1:
-                worker_log.warning("Storage is unavailable; running jobs are waiting for it: %s", error)
+                worker_log.warning("%s; running jobs are waiting for it: %s", describe_outage(error), error)
         try:
             yield
         finally:

@@ -16,6 +16,7 @@ from django_belay.contract.outcome import (
     Snoozed,
     Succeeded,
 )
+from django_belay.exceptions import StatementTimeout
 from django_belay.utils.log import get_logger
 
 worker_log = get_logger("django_belay.worker")
@@ -34,6 +35,11 @@ _OUTCOME_NAMES: dict[type[Any], str] = {
     Snoozed: "snooze",
     Awaiting: "await",
 }
+
+
+def describe_outage(error: Exception) -> str:
+    """Return the start of a log message about a storage call that will be retried."""
+    return "A statement timed out" if isinstance(error, StatementTimeout) else "Storage is unavailable"
 
 
 def format_count(count: int, noun: str) -> str:

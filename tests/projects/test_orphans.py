@@ -87,7 +87,7 @@ def test_other_commands_reap_orphans(project, storage, command, is_started):
     project.create(
         """
         from django_belay.engine.supervisor.sweeper import Sweeper
-        Sweeper.run_once = lambda self: print("swept", flush=True)
+        Sweeper.maintain = lambda self: print("swept", flush=True)
         """,
         migrate=False,
     )

@@ -122,7 +122,7 @@ class Supervisor:
         self._first_tick = threading.Event()
         self._ticked_at = -math.inf
         self._cron_lock, self._sweep_lock = threading.RLock(), threading.Lock()
-        duties = (deliver_outbox, self._tick_if_stale, partial(self._sweep, is_final=True))
+        duties = (deliver_outbox, self._tick_if_stale, self._finish_sweeping)
         self._empty_check = EmptyCheck(services, duties)
         self._loops = self._make_loops()
 
@@ -144,6 +144,7 @@ class Supervisor:
                 max_delay_s=options.renew_interval_s / 2,
                 log=lease_log,
             ),
+            Loop("reclaim", self._reclaim, interval_s=options.sweep_interval_s, log=sweeper_log),
             Loop(
                 "sweep",
                 self._sweep,
@@ -202,7 +203,7 @@ class Supervisor:
                 self._services.storage.check_schema()
             except Unavailable as error:
                 if not self._plan.once:
-                    self._sweeper.record_outage()
+                    self._sweeper.reclaimer.record_outage()
                     raise
                 failures.append(error)
             except Exception as error:  # Re-raised below, instead of being logged and retried by the loop.
@@ -463,22 +464,30 @@ class Supervisor:
         if self._scheduler is not None and time.monotonic() - self._ticked_at > CHECK_S:
             self._tick()
 
-    def _sweep(self, *, is_final: bool = False) -> None:
-        """Renew overdue leases before sweeping, so that this worker's running jobs are not reclaimed."""
+    def _reclaim(self) -> None:
+        self._renew_overdue()
+        self._sweeper.reclaimer.run_once()
+
+    def _renew_overdue(self) -> None:
+        """Keep this worker's running jobs from being reclaimed, for example after the machine was suspended."""
+        try:
+            self._renewer.catch_up()
+        except Unavailable:
+            self._sweeper.reclaimer.record_outage()
+            raise
+
+    def _sweep(self) -> None:
         if self._scheduler is not None:
             # After a long downtime, the sweep would prune the records from which schedules catch up.
             self._first_tick.wait(FIRST_TICK_S)
             self._first_tick.set()
         with self._sweep_lock:
-            try:
-                self._renewer.catch_up()
-            except Unavailable:
-                self._sweeper.record_outage()
-                raise
-            if is_final:
-                self._sweeper.finish()
-            else:
-                self._sweeper.run_once()
+            self._sweeper.maintain()
+
+    def _finish_sweeping(self) -> None:
+        with self._sweep_lock:
+            self._renew_overdue()
+            self._sweeper.finish()
 
     def _sync(self) -> None:
         """Reload the stored queue options and send any changes to the worker processes (§3)."""

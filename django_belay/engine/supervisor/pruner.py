@@ -8,8 +8,7 @@ from functools import partial
 
 from django_belay.contract.state import State
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import sweeper_log
-from django_belay.exceptions import Unavailable
+from django_belay.engine.supervisor.tasks import run_tasks
 from django_belay.records.slices import RATE_TTL
 
 PRUNE_BATCH = 500
@@ -62,23 +61,17 @@ class Pruner:
 
     def prune(self) -> int:
         """Delete one batch of each kind that may have more, and return the number of rows."""
-        total = 0
-        for name, prune in list(self._pending.items()):
-            try:
-                count = prune()
-            except Unavailable:
-                raise
-            except Exception:
-                sweeper_log.exception(
-                    "The sweeper could not prune %s; continuing with its other tasks.", name
-                )
-                count = 0
-            if not count:
-                del self._pending[name]
-            total += count
+        total = run_tasks({f"prune {name}": partial(self._prune, name) for name in self._pending})
         if total:
             self._standby_until = None
         return total
+
+    def _prune(self, name: str) -> int:
+        """Delete one batch. After an error or an empty batch, this kind waits for the next ``begin()``."""
+        prune = self._pending.pop(name)
+        if count := prune():
+            self._pending[name] = prune
+        return count
 
     def _check_lag(self, state: State, now: datetime) -> timedelta | None:
         """Sample the lag of a state whose pruning is still under way, and return it if it keeps growing.

@@ -20,7 +20,7 @@ from django_belay.contract.outcome import Awaiting, Outcome, Retried, Snoozed
 from django_belay.engine.clock import Clock
 from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.hooks import StoredOutcome
-from django_belay.engine.telemetry import format_count, worker_log
+from django_belay.engine.telemetry import describe_outage, format_count, worker_log
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
 from django_belay.utils import cores
@@ -357,7 +357,7 @@ class AckWriter:
         self._is_disk_full = is_disk_full(error)
         if not self._is_down:
             self._is_down = True
-            worker_log.warning("Storage is unavailable; keeping job outcomes in memory: %s", error)
+            worker_log.warning("%s; keeping job outcomes in memory: %s", describe_outage(error), error)
 
     def _end_outage(self) -> None:
         if self._is_down:

@@ -26,7 +26,7 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.run import AsyncRun
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import format_count, lease_log, worker_log
+from django_belay.engine.telemetry import describe_outage, format_count, lease_log, worker_log
 from django_belay.engine.worker import interruptions
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
@@ -226,7 +226,7 @@ class WorkerProcess:
             self.producer.run_once()
             is_down = self.producer.is_down
         except Unavailable as error:
-            worker_log.warning("Storage is unavailable; no jobs were claimed: %s", error)
+            worker_log.warning("%s; no jobs were claimed: %s", describe_outage(error), error)
             is_down = True
         self.producer.start_due(all_=True)
         self._send({"t": "leaving", "down": is_down})

@@ -40,7 +40,7 @@ from django_belay.engine.isolated.executor import ROOM_S, START_S
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import describe_outage, worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.leases import LeaseTracker
@@ -584,7 +584,7 @@ class Producer:
         self.is_idle = False
         if not self.is_down:
             self.is_down = True
-            worker_log.warning("Storage is unavailable; paused claiming jobs: %s", error)
+            worker_log.warning("%s; paused claiming jobs: %s", describe_outage(error), error)
 
     def _end_outage(self) -> None:
         self._last_success_at = time.monotonic()

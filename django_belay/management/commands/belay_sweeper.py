@@ -3,6 +3,7 @@ from __future__ import annotations
 import signal
 import time
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -47,7 +48,7 @@ class Command(output.PrintingCommand):
         if interval_s <= 0:
             raise CommandError(f"--interval must be a positive number, got {interval_s}.")
         options = replace(options, sweep_interval_s=interval_s)
-        storage = db.storage_for_worker(pool_size=1, application_name="belay-sweeper")
+        storage = db.storage_for_worker(pool_size=2, application_name="belay-sweeper")
         report_worker_errors()
         hooks = replace(signal_hooks(), thread_ended=connections.close_all if flags["loop"] else None)
         sweeper = Sweeper(build_services(storage, options, hooks))
@@ -72,14 +73,19 @@ class Command(output.PrintingCommand):
         for number in (signal.SIGTERM, signal.SIGINT):
             # The handler must not take a lock, because the interrupted main thread may hold it.
             signal.signal(number, lambda received, _frame: signals.append(received))
-        loop = Loop(
-            "sweep", sweeper.run_once, interval_s=interval_s, meanwhile=sweeper.prune_more, log=sweeper_log
-        )
+        make_loop = partial(Loop, interval_s=interval_s, log=sweeper_log)
+        loops = [
+            make_loop("reclaim", sweeper.reclaimer.run_once),
+            make_loop("sweep", sweeper.maintain, meanwhile=sweeper.prune_more),
+        ]
         orphans = OrphanReaper()
-        loop.start()
+        for loop in loops:
+            loop.start()
         while not signals:
             orphans.reap()
-            if loop.join(0.5):
+            if any(loop.join(0.25) for loop in loops):
                 raise CommandError("The sweeper thread stopped unexpectedly.")
-        loop.stop()
-        loop.join(5.0)
+        for loop in loops:
+            loop.stop()
+        for loop in loops:
+            loop.join(2.5)

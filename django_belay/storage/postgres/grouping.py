@@ -6,9 +6,7 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from psycopg import errors as pg
-
-from django_belay.exceptions import Contended, Unavailable
+from django_belay.exceptions import Contended, StatementTimeout, Unavailable
 from django_belay.storage.postgres.session import Session
 
 R = TypeVar("R")
@@ -104,4 +102,4 @@ def is_outage(error: Exception) -> bool:
 
 
 def _is_timeout(error: Exception) -> bool:
-    return isinstance(error.__cause__, pg.QueryCanceled)
+    return isinstance(error, StatementTimeout)

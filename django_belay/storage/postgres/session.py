@@ -15,7 +15,14 @@ import psycopg
 from psycopg import errors as pg
 
 from django_belay.contract.notification import PokePolicy
-from django_belay.exceptions import Conflict, Contended, SchemaMissing, StorageError, Unavailable
+from django_belay.exceptions import (
+    Conflict,
+    Contended,
+    SchemaMissing,
+    StatementTimeout,
+    StorageError,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from django_belay.storage.postgres.sweeps import CompleteSweep
@@ -135,7 +142,6 @@ def run_with_retries(session: Session, operation: Callable[[], T], *, retry_lock
 
 _UNAVAILABLE = (
     psycopg.InterfaceError,
-    pg.QueryCanceled,
     pg.ReadOnlySqlTransaction,
     pg.IdleInTransactionSessionTimeout,
     pg.InFailedSqlTransaction,
@@ -153,6 +159,8 @@ def translate_errors() -> Iterator[None]:
         yield
     except (pg.DeadlockDetected, pg.SerializationFailure, pg.LockNotAvailable) as error:
         raise Contended(f"The operation conflicted with another transaction: {_first_line(error)}") from error
+    except pg.QueryCanceled as error:
+        raise StatementTimeout(f"A statement took too long or was cancelled: {_first_line(error)}") from error
     except pg.UndefinedTable as error:
         raise SchemaMissing(
             f"A table is missing: {_first_line(error)}. "

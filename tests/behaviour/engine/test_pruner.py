@@ -47,7 +47,7 @@ def count_jobs(connection):
 def test_worker_prunes_a_backlog_without_waiting_for_another_sweep(bench, add_expiring, connection, clock):
     add_expiring(20, start=clock.now() - 30 * MINUTE)
     supervisor = Supervisor(bench.services, lambda: 1 / 0, SupervisorOptions())
-    supervisor._sweeper._read_checked_time = clock.now
+    supervisor._sweeper._clock_check.read = clock.now
     [sweeping] = [one for one in supervisor._loops if one.name == "sweep"]
     sweeping.start()
     try:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -14,14 +15,14 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Lease
-from django_belay.engine.supervisor import pruner, sweeper
+from django_belay.engine.supervisor import pruner, reclaimer, sweeper
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.exceptions import Unavailable
-from django_belay.storage.base import JobFilter, Storage
+from django_belay.exceptions import Contended, StatementTimeout, Unavailable
+from django_belay.storage.base import ClaimRound, Demand, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.supervised import DEADLINE_S
+from tests.behaviour.supervised import DEADLINE_S, eventually
 from tests.behaviour.workbench import Workbench
 
 
@@ -167,7 +168,7 @@ def test_clock_that_jumps_ahead_reclaims_and_prunes_nothing(
     when: str,
 ) -> None:
     monkeypatch.setattr(sweeper, "PRUNE_INTERVAL_S", 0.0)
-    monkeypatch.setattr(sweeper, "RECLAIM_BATCH", 0 if when == "after the check" else 200)  # 0: repeat.
+    monkeypatch.setattr(reclaimer, "BATCH", 0 if when == "after the check" else 200)  # 0: repeat.
     bench.define(lambda: None)
     finished, running = bench.add(), bench.add()
     bench.run()
@@ -278,7 +279,8 @@ class FakeTime:
 @pytest.fixture
 def sweeper_time(monkeypatch: pytest.MonkeyPatch) -> FakeTime:
     fake_time = FakeTime()
-    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.time", fake_time)
+    for module in (reclaimer, sweeper):
+        monkeypatch.setattr(module, "time", fake_time)
     return fake_time
 
 
@@ -326,17 +328,18 @@ def test_worker_started_during_outage_delays_reclaiming(
         if len(tries) == 1:
             raise Unavailable("connection refused")
 
-    def record_sweep(**_: Any) -> int:
+    def record_sweep() -> None:
+        reclaim()
         swept.set()
-        return 0
 
     def spawn() -> Any:
         raise OSError("no process is needed")
 
     monkeypatch.setattr(storage, "check_schema", fail_once)
     monkeypatch.setattr(storage, "listener", lambda: None)
-    monkeypatch.setattr(storage, "resettle_workflows", record_sweep)
     supervisor = Supervisor(bench.services, spawn, SupervisorOptions())
+    reclaim = supervisor._sweeper.reclaimer.run_once
+    monkeypatch.setattr(supervisor._sweeper.reclaimer, "run_once", record_sweep)
     worker = threading.Thread(target=supervisor.run, daemon=True)
     worker.start()
     assert swept.wait(DEADLINE_S)
@@ -353,8 +356,8 @@ def test_suspended_worker_does_not_reclaim_its_own_jobs(bench: Workbench, clock:
     supervisor = Supervisor(bench.services, lambda: 1 / 0, SupervisorOptions())
     supervisor._leases.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
     clock.advance(bench.services.options.lease_ttl * 2)
-    [sweep] = [loop for loop in supervisor._loops if loop.name == "sweep"]
-    sweep._callback()
+    [reclaim] = [loop for loop in supervisor._loops if loop.name == "reclaim"]
+    reclaim._callback()
     close(supervisor)
     assert bench.storage.get_job(job.id).state == "running"
 
@@ -384,24 +387,109 @@ def test_repeatedly_stalled_sweeper_still_reclaims(bench: Workbench, sweeper_tim
     assert sweeper.run_once() == 2
 
 
-def test_leases_can_be_renewed_after_each_slow_sweep(
-    bench: Workbench, storage: Any, sweeper_time: FakeTime, monkeypatch: pytest.MonkeyPatch
+def test_slow_sweep_that_stalls_the_storage_makes_way_for_renewals_and_a_reclaim(
+    bench: Workbench, storage: Any, clock: SimClock, sweeper_time: FakeTime
 ) -> None:
-    """A transaction that holds a pooler's only connection delays whichever statement comes next."""
-    ttl_s = bench.services.options.lease_ttl.total_seconds()
+    """The sweep holds the only connection or the journal's lock, so the reclaimer's next call waits for it."""
+    ttl, sweeps = bench.services.options.lease_ttl, []
+    instance = Sweeper(bench.services)
 
     def stall(*, now: datetime) -> int:
-        expire(bench, bench.add())
-        sweeper_time.seconds += ttl_s * 2
+        sweeps.append(now)
+        expire(bench, bench.add(max_attempts=1))
+        sweeper_time.seconds += 2 * ttl.total_seconds()
         return 0
 
-    monkeypatch.setattr(storage, "resettle_signals", stall)
-    sweeper = Sweeper(bench.services)
-    sweeper.run_once()
-    for _ in range(2):
-        assert sweeper.run_once() == 0
-        sweeper_time.seconds += ttl_s / 2
-        assert sweeper.run_once() >= 1
+    def wait_for_sweep() -> datetime:
+        del storage.read_clock
+        instance.maintain()
+        return clock.now()
+
+    storage.resettle_signals = stall
+    for count in (1, 2):
+        storage.read_clock = wait_for_sweep
+        assert instance.reclaimer.run_once() == 0
+        instance.maintain()
+        assert len(sweeps) == count
+        sweeper_time.seconds += ttl.total_seconds() / 2
+        assert instance.reclaimer.run_once() == 1
+
+
+@pytest.mark.usefixtures("one_owner")
+def test_worker_reclaims_while_another_sweep_hangs(storage: Any, clock: SimClock) -> None:
+    bench = Workbench(storage, clock, sweep_interval_s=0.01)
+    hangs, may_return = threading.Event(), threading.Event()
+    storage.resettle_lines = lambda now: hangs.set() or int(not may_return.wait(2 * DEADLINE_S))
+    supervisor = Supervisor(bench.services, lambda: 1 / 0, SupervisorOptions())
+    loops = [loop for loop in supervisor._loops if loop.name in ("reclaim", "sweep")]
+    for loop in loops:
+        loop.start()
+    try:
+        assert hangs.wait(DEADLINE_S)
+        job_id = bench.add()
+        round_ = ClaimRound(leased_by="dead:1:1", lease_until=clock.now())
+        storage.ack_and_claim([], round_, demands=[Demand(queue="default", take=1)], now=clock.now())
+        eventually(lambda: storage.get_job(job_id).errors)
+    finally:
+        may_return.set()
+        for loop in loops:
+            loop.stop()
+            assert loop.join(DEADLINE_S)
+        close(supervisor)
+
+
+@pytest.mark.parametrize("task", ["resettle_parents", "resettle_lines", "prune_jobs"])
+@pytest.mark.parametrize("error", [StatementTimeout, Contended, Unavailable])
+def test_sweep_that_keeps_timing_out_delays_no_reclaim_and_no_other_task(
+    bench: Workbench,
+    storage: Any,
+    clock: SimClock,
+    sweeper_time: FakeTime,
+    caplog: pytest.LogCaptureFixture,
+    task: str,
+    error: type[Unavailable],
+) -> None:
+    """A journal's client raises ``Unavailable`` if the owner answers too slowly."""
+
+    def time_out(*_: Any, **__: Any) -> int:
+        sweeper_time.seconds += 61
+        raise error("too slow")
+
+    setattr(storage, task, time_out)
+    storage.resettle_workflows = repair = mock.Mock(return_value=0)
+    storage.prune_nodes = prune = mock.Mock(return_value=0)
+    instance = Sweeper(bench.services)
+    for count in (1, 2, 3):
+        with pytest.raises(Unavailable) if error is Unavailable else contextlib.nullcontext():
+            instance.maintain()
+        assert (repair.call_count, prune.call_count) == (count, count)
+        bench.add(max_attempts=1)
+        round_ = ClaimRound(leased_by="dead:1:1", lease_until=clock.now())
+        storage.ack_and_claim([], round_, demands=[Demand(queue="default", take=1)], now=clock.now())
+        assert instance.reclaimer.run_once() == 1
+    assert ("will try again: too slow" in caplog.text) == (error is not Unavailable)
+
+
+def test_final_sweep_does_not_finish_after_a_timeout(bench: Workbench, storage: Any) -> None:
+    """A worker with ``--until-empty`` would exit although jobs may be waiting for the repair."""
+    storage.resettle_lines = mock.Mock(side_effect=StatementTimeout("too slow"))
+    with pytest.raises(StatementTimeout):
+        Sweeper(bench.services).finish()
+
+
+@pytest.mark.postgres
+def test_statement_timeout_is_not_logged_as_an_outage(
+    make_postgres_store: Callable[..., PostgresStore],
+    connection: psycopg.Connection[Any],
+    clock: SimClock,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    bench = Workbench(StorageProxy(make_postgres_store(statement_timeout_s=0.2), clock), clock)
+    with connection.transaction():
+        connection.execute("LOCK belay_x_nodes")
+        Sweeper(bench.services).maintain()
+    assert "could not prune heartbeats, and will try again: A statement took too long" in caplog.text
+    assert "unavailable" not in caplog.text
 
 
 def test_long_sweep_interval_is_not_a_stall(storage: Any, clock: SimClock, sweeper_time: FakeTime) -> None:

@@ -1,0 +1,42 @@
+"""Keep a node whose clock is wrong from reclaiming live jobs and pruning recent data."""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import datetime
+
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import sweeper_log
+
+WARNING_INTERVAL_S = 60.0
+
+
+class ClockCheck:
+    """Compares this node's clock with the storage backend's. Threads may share it."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._lock = threading.Lock()
+        self._warn_at = 0.0  # Zero while the clock is not skewed.
+
+    def read(self) -> datetime | None:
+        """Return this node's time, or ``None`` if it differs too much from the storage backend's."""
+        clock, storage = self._services.clock, self._services.storage
+        before, storage_time, after = clock.now(), storage.read_clock(), clock.now()
+        # Do not count the query's round-trip time as skew.
+        now = min(max(storage_time, before), after)
+        with self._lock:
+            if abs(now - storage_time) <= self._services.options.lease_ttl / 3:
+                if self._warn_at:
+                    sweeper_log.warning("This node's clock is synchronized again; resumed sweeping.")
+                self._warn_at = 0.0
+                return now
+            if time.monotonic() >= self._warn_at:
+                self._warn_at = time.monotonic() + WARNING_INTERVAL_S
+                sweeper_log.warning(
+                    "This node's clock differs from the storage backend's by %.1f s, more than a third of the "
+                    "lease duration. Sweeping is paused on this node. Synchronize its clock with NTP.",
+                    (now - storage_time).total_seconds(),
+                )
+        return None

@@ -1,0 +1,169 @@
+"""Reclaim the jobs whose leases have expired (§6).
+
+After an outage or a stall, live workers get half a lease's duration to renew first. Only the calls of the reclaimer
+and the renewer count as evidence of either, so no other sweep can postpone a reclaim.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Sequence
+from datetime import datetime
+from functools import partial
+
+from django_belay.contract.job import Job
+from django_belay.contract.outcome import Failed, Retried
+from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure
+from django_belay.engine.hooks import StoredOutcome, call_hook
+from django_belay.engine.outcomes import default_delay
+from django_belay.engine.services import Services
+from django_belay.engine.supervisor.clock_check import ClockCheck
+from django_belay.engine.supervisor.tasks import run_tasks
+from django_belay.engine.telemetry import job_log_fields, sweeper_log
+from django_belay.exceptions import Unavailable
+from django_belay.storage.base import Applied, Reclaimed
+
+BATCH = 200
+MAX_BATCHES = 20
+
+
+class Reclaimer:
+    """Returns the jobs of dead workers to their queues. Threads may share it.
+
+    Attributes:
+        tried_at: The monotonic time of the last search for expired leases.
+    """
+
+    def __init__(self, services: Services, clock_check: ClockCheck) -> None:
+        self._services = services
+        self._storage = services.storage
+        self._clock = services.clock
+        self._options = services.options
+        self._clock_check = clock_check
+        self._lock = threading.Lock()
+        self._had_outage = False
+        self._reclaim_at = 0.0
+        self._checked_at: tuple[datetime, float] | None = None
+        self._is_late = False
+        self.tried_at = -math.inf
+
+    def run_once(self) -> int:
+        """Reclaim, unless this node's clock is skewed, and return the number of jobs.
+
+        Raises:
+            Unavailable: Storage is unavailable. The changes made so far are kept.
+        """
+        with self._lock:
+            try:
+                now = self._read_checked_time()
+                return 0 if now is None else self.reclaim(now)
+            except Unavailable:
+                # This includes a timeout, because whatever blocks these statements also blocks renewals.
+                self.record_outage()
+                raise
+
+    def record_outage(self) -> None:
+        """Record an outage, so that workers get time to renew their leases before the next reclaim."""
+        self._had_outage = True
+
+    def reclaim(self, now: datetime) -> int:
+        """Reclaim as of ``now``, because the clock may jump after it has been checked."""
+        return run_tasks({"reclaim expired leases": partial(self._reclaim, now)}, must_finish=True)
+
+    def _read_checked_time(self) -> datetime | None:
+        before, now, after = self._clock.now(), self._clock_check.read(), self._clock.now()
+        is_slow = (after - before).total_seconds() > self._options.renew_interval_s
+        if self._has_missed_time(now or after) or is_slow or self._had_outage:
+            self._leave_time_to_renew()
+        self._had_outage = False
+        return now
+
+    def _leave_time_to_renew(self) -> None:
+        """Postpone reclaiming, so that live workers can renew leases that expired during an outage."""
+        self._reclaim_at = time.monotonic() + self._options.lease_ttl.total_seconds() / 2
+
+    def _has_missed_time(self, now: datetime) -> bool:
+        """Return whether the clock has jumped or the process was suspended since the previous check.
+
+        The storage backend's clock shows neither if it is on the same host, as a journal's always is.
+        """
+        previous, self._checked_at = self._checked_at, (now, time.monotonic())
+        if previous is None:
+            return False
+        unrenewed_s = (now - previous[0]).total_seconds() - self._options.renew_interval_s
+        was_late, self._is_late = self._is_late, unrenewed_s > self._options.sweep_interval_s
+        has_jumped = unrenewed_s > time.monotonic() - previous[1]
+        # A reclaimer that is late every time is merely slow, and must still reclaim.
+        return has_jumped or (self._is_late and not was_late)
+
+    def _reclaim(self, now: datetime) -> int:
+        changed = 0
+        for _ in range(MAX_BATCHES):
+            started = time.monotonic()
+            if started < self._reclaim_at:
+                break
+            self.tried_at = started
+            batch = self._storage.reclaim_expired(
+                now=now,
+                backoff=default_delay,
+                follow_ups=partial(build_reclaim_follow_ups, self._services),
+                limit=BATCH,
+            )
+            if time.monotonic() - started > self._options.renew_interval_s:
+                self._leave_time_to_renew()  # A stalled network also blocks renewals, without any error.
+            self._report(batch)
+            changed += len(batch)
+            if len(batch) < BATCH:
+                break
+        return changed
+
+    def _report(self, batch: Sequence[Reclaimed]) -> None:
+        hooks = self._services.hooks
+        # Record every failure before any signal receiver runs.
+        rows = [(reclaimed, self._record(reclaimed)) for reclaimed in batch]
+        wanted = [(item, job) for item, job in rows if job is not None and self._wants_outcome(item)]
+        for reclaimed, job in wanted:
+            error = {"error": "lease_expired"}
+            outcome = (
+                Retried(ready_at=job.ready_at or self._clock.now(), error=error)
+                if reclaimed.state == "ready"
+                else Failed(error=error)
+            )
+            call_hook(hooks.job_finished, job, StoredOutcome(outcome, Applied(job.id, reclaimed.state)), 0.0)
+        if wanted:
+            call_hook(hooks.thread_ended)  # Close the connections that receivers opened.
+
+    def _wants_outcome(self, reclaimed: Reclaimed) -> bool:
+        """Return whether a signal receiver or, after a cancellation, the job's extension needs its outcome."""
+        definition = self._services.registry.find(reclaimed.kind) if reclaimed.state == "cancelled" else None
+        return self._services.hooks.wants_outcome(reclaimed.kind) or bool(definition and definition.extension)
+
+    def _record(self, reclaimed: Reclaimed) -> Job | None:
+        """Log a reclaim and defer its ``on_failure``. Return the job's row if it had to be read."""
+        job, has_failed = None, reclaimed.state == "failed"
+        rollups = self._services.rollups
+        try:
+            if has_failed or rollups.is_enabled or self._wants_outcome(reclaimed):
+                job = self._storage.get_job(reclaimed.job_id)
+                if reclaimed.state != "cancelled":
+                    rollups.count_failure(job, is_final=has_failed)
+                if has_failed:
+                    defer_failure(self._services, job)
+        except Exception as error:
+            sweeper_log.warning("Could not send signals for reclaimed job %s: %s", reclaimed.job_id, error)
+        sweeper_log.log(
+            logging.ERROR if has_failed else logging.WARNING,
+            "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.%s",
+            reclaimed.job_id,
+            reclaimed.kind,
+            reclaimed.leased_by or "an unknown worker",
+            reclaimed.state,
+            " It will run again after its backoff." if reclaimed.state == "ready" else "",
+            extra=job_log_fields(job)
+            if job
+            else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
+        )
+        return job
