@@ -7,7 +7,7 @@ A debounced job's line has at most two jobs, because its calls are merged (see :
 line has any number. Its key is in ``meta``, because a child job needs its unique key for the spawn (§8.4). If a
 serial job fails or is cancelled, the line waits for its cleanup jobs, which go first.
 
-Keep this module in sync with ``_first_in_line.sql`` and ``belay_x_jobs_line_idx.sql``.
+Keep this module in sync with ``_first_in_line.sql``, ``_rank_in_line.sql`` and ``belay_x_jobs_line_idx.sql``.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ class CompleteSweep:
     def held_members(self) -> Iterator[Sequence[int]]:
         """Yield the IDs of the held jobs that have dependencies."""
         for page in self._read_pages(HELD):
-            yield from _batch(job_id for _, _, job_id, has_dependencies in page if has_dependencies)
+            yield from _batch(job_id for _, _, job_id, has_dependencies, _, _ in page if has_dependencies)
 
     def find_needing_cleanup(self, since: datetime, limit: int) -> list[Job]:
         return [Job(*row) for row in self._run("find_needing_cleanup", {"since": since, "limit": limit})]
@@ -167,6 +167,12 @@ class PartialSweep(CompleteSweep):
             yield from _batch([*written_to, *vacated, *self._cursors.get("inboxes", ())])
 
     def lines(self) -> Iterator[Sequence[str]]:
+        [held] = self._read_pages(HELD)
+        if not self._has_other_pages(HELD):
+            # Only a line with a held job can be stuck. The lines' own rotations read in the order of keys, which
+            # costs a table page for each finished job that an old snapshot keeps.
+            yield from _batch(get_line(unique_key, serial_key) for *_, unique_key, serial_key in held)
+            return
         yield from super().lines()
         if self._has_other_pages(SERIAL_LINES) or self._has_other_pages(DEBOUNCED_LINES):
             finished = self._finished_jobs

@@ -5,8 +5,8 @@
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
 -- A holder that has continued is identified by its first link, which is kept for as long as the job is.
 -- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
--- already has a member (belay_jobs_workflow_idx). That lookup steers the planner as _held_calls.sql does, because
--- one large workflow would make it scan the table.
+-- already has a member (belay_jobs_workflow_idx). The lookups of workflows and keys steer the planner as
+-- _held_calls.sql does, because one large workflow or a plan made for a small table would make them scan it.
 WITH given AS MATERIALIZED (
   SELECT g.*
     FROM ROWS FROM (
@@ -33,19 +33,16 @@ drawn AS MATERIALIZED (
    CROSS JOIN (SELECT pg_get_serial_sequence('belay_jobs', 'id')::regclass AS name) AS s
     LEFT JOIN LATERAL (
       (SELECT COALESCE((SELECT f.id FROM belay_jobs AS f WHERE f.id = {first_id}), j.id) AS id, j.state
-         FROM belay_jobs AS j
-        WHERE g.unique_mode = 'incomplete' AND j.unique_key = g.unique_key
-          AND j.unique_mode = 'incomplete'
-          AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused')
-        LIMIT 1)
+         FROM (SELECT g.unique_key) AS u (key), LATERAL ({key_holder}) AS j
+        WHERE g.unique_mode = 'incomplete')
       UNION ALL
-      (SELECT j.id, j.state FROM belay_jobs AS j
-        WHERE g.unique_mode IN ('window', 'always') AND j.unique_key = g.unique_key
+      (SELECT j.id, j.state FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+        WHERE g.unique_mode IN ('window', 'always') AND j.unique_key = ANY (ARRAY[g.unique_key])
           AND j.unique_mode IN ('window', 'always')
-        LIMIT 1)
+        ORDER BY j.unique_key LIMIT 1)
       UNION ALL
       (SELECT j.id, j.state FROM belay_jobs AS j
-        WHERE j.cron_name = g.cron_name AND j.cron_slot = g.cron_slot
+        WHERE g.cron_name IS NOT NULL AND j.cron_name = g.cron_name AND j.cron_slot = g.cron_slot
         LIMIT 1)
       LIMIT 1
     ) AS h ON g.unique_key IS NOT NULL OR g.cron_name IS NOT NULL

@@ -2,13 +2,11 @@
 -- Return those of the lines that can advance, and the debounced ones that have a call to merge. See records.lines.
 SELECT '$serial:' || k.key
   FROM unnest((SELECT %(serial_keys)s::text[])) AS k (key), LATERAL ({first_in_line}) AS head
- WHERE head.key = k.key AND head.rank > 0 AND {awaits_cleanup} IS NULL
+ WHERE head.rank > 0 AND {awaits_cleanup} IS NULL
 UNION ALL
 SELECT k.next_key
   FROM unnest((SELECT %(next_keys)s::text[]), (SELECT %(current_keys)s::text[])) AS k (next_key, current_key)
  WHERE (SELECT true FROM ({held_calls}) AS call
          WHERE call.unique_mode IS NULL
-            OR (SELECT j.id FROM belay_jobs AS j
-                 WHERE j.unique_key = k.current_key AND j.unique_mode = 'incomplete'
-                   AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused') LIMIT 1) IS NULL
+            OR (SELECT j.id FROM (SELECT k.current_key) AS u (key), LATERAL ({key_holder}) AS j) IS NULL
          LIMIT 1)

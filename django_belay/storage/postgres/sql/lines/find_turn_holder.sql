@@ -2,4 +2,3 @@
 SELECT COALESCE({awaits_cleanup}, head.id)
   FROM (SELECT j.meta ->> '$serial' FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint) AS k (key)
  CROSS JOIN LATERAL ({first_in_line}) AS head
- WHERE head.key = k.key

@@ -26,10 +26,7 @@ merged AS MATERIALIZED (
          make_interval(secs => (n.meta #>> '{$debounce,delay}')::float8) AS delay,
          make_interval(secs => (n.meta #>> '{$debounce,max_delay}')::float8) AS max_delay
     FROM newest AS n
-    LEFT JOIN LATERAL (
-     SELECT j.ctid AS tid FROM belay_jobs AS j
-      WHERE j.unique_key = n.current_key AND j.unique_mode = 'incomplete'
-        AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused') LIMIT 1) AS holder ON true
+    LEFT JOIN LATERAL (SELECT j.tid FROM (SELECT n.current_key) AS u (key), LATERAL ({key_holder}) AS j) AS holder ON true
     LEFT JOIN LATERAL (
      SELECT CASE WHEN j.ctid = holder.tid THEN j.ctid END AS tid FROM belay_jobs AS j
       WHERE j.ctid = holder.tid AND NOT n.has_next AND j.state || '' IN ('ready', 'paused') AND {takes_calls}

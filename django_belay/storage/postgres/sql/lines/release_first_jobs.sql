@@ -8,7 +8,7 @@ WITH released AS MATERIALIZED (
    CROSS JOIN LATERAL ({first_in_line}) AS head
    CROSS JOIN LATERAL (
      SELECT j.ctid AS tid FROM belay_jobs AS j
-      WHERE j.ctid = CASE WHEN head.key = k.key AND head.rank > 0 AND {awaits_cleanup} IS NULL THEN head.tid END
+      WHERE j.ctid = CASE WHEN head.rank > 0 AND {awaits_cleanup} IS NULL THEN head.tid END
         FOR NO KEY UPDATE SKIP LOCKED) AS locked
    LIMIT (SELECT NULL::int)
 )

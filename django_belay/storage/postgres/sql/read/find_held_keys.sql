@@ -10,4 +10,3 @@ SELECT k.line
   FROM (SELECT line, split_part(line, ':', 2) FROM unnest(%(keys)s::text[]) AS line
          WHERE starts_with(line, '$serial:')) AS k (line, key)
  CROSS JOIN LATERAL ({first_in_line}) AS head
- WHERE head.key = k.key
