@@ -61,6 +61,9 @@ T = TypeVar("T")
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
+#: A connection's statements are planned again once it has inserted this many rows. A plan that was made for a small
+#: table keeps scanning it until the next ANALYZE, which cannot see the rows of an open transaction.
+REPLAN_AFTER = 1_000
 #: The fractions of a server's connections that a worker process and a supervisor may hold for the storage.
 POOL_SHARE, SUPERVISOR_SHARE = 1 / 8, 1 / 16
 #: Together, the processes of a worker may hold this fraction of the connections beyond ``SMALL_SERVER``.
@@ -158,11 +161,15 @@ class DjangoSession(CallersTransaction, Transaction):
                 begin, *cursors = [_binding_cursor(connection) for _ in ("BEGIN", *names)]
                 with raw.pipeline():
                     begin.execute(_BEGIN)
+                    _discard_old_plans(connection, begin)
                     for cursor, name in zip(cursors, names, strict=True):
                         cursor.execute(statement(name), params)
                     begin.execute("COMMIT")
                 # Within the pipeline this would take a round trip of its own.
-                return [cursor.fetchall() for cursor in cursors]
+                results = [cursor.fetchall() for cursor in cursors]
+                for name, rows in zip(names, results, strict=True):
+                    _count_inserts(connection, name, rows)
+                return results
         except BaseException:
             with suppress(psycopg.Error):  # A lost connection rolls back anyway.
                 raw.rollback()
@@ -249,13 +256,33 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
         cursor = _binding_cursor(connection)
     threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(name)
     try:
+        _discard_old_plans(connection, cursor)
         cursor.execute(statement(name), params)
     finally:
         raw.prepare_threshold = threshold
     rows = _fetch(cursor.cursor)
+    _count_inserts(connection, name, rows)
     if len(rows) == 1:  # A cursor keeps its last result in memory, so reuse it only after a small one.
         vars(connection)["_belay_cursor"] = cursor
     return rows
+
+
+def _count_inserts(connection: BaseDatabaseWrapper, name: str, rows: Rows) -> None:
+    if _is_insert(name):  # A statement that inserts many rows returns one for each.
+        state = vars(connection)
+        state["_belay_inserts"] = state.get("_belay_inserts", 0) + (len(rows) or 1)
+
+
+def _discard_old_plans(connection: BaseDatabaseWrapper, cursor: Any) -> None:
+    """Make the server plan for the tables' current sizes, if that is due. No setting changes."""
+    if vars(connection).get("_belay_inserts", 0) >= REPLAN_AFTER:
+        cursor.execute("DISCARD PLANS")
+        vars(connection)["_belay_inserts"] = 0
+
+
+@cache
+def _is_insert(name: str) -> bool:
+    return "INSERT INTO" in statement(name)
 
 
 def _binding_cursor(connection: BaseDatabaseWrapper) -> Any:

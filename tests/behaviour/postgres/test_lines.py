@@ -4,10 +4,10 @@ import psycopg
 import pytest
 
 from tests.behaviour.operations import add_serial, get_states
-from tests.behaviour.postgres.test_bookmarks import QUEUE
+from tests.behaviour.postgres.test_bookmarks import QUEUE, old_transaction  # noqa: F401 - a fixture
 from tests.behaviour.postgres.test_debounce import worker  # noqa: F401 - a fixture
 
-# ruff: noqa: F811 - the parameters name that fixture
+# ruff: noqa: F811 - the parameters name those fixtures
 
 
 @pytest.mark.slow
@@ -33,6 +33,39 @@ def test_advancing_reads_neither_the_whole_line_nor_other_jobs(worker, connectio
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", [second])
     assert worker.count_reads(lambda: worker.store.resettle_lines(now=clock.now())) < 100
     assert worker.count_reads(lambda: worker.store.find_turn_holder(first)) < 100
+
+
+def finish_jobs(connection, key, count):
+    """Run jobs one at a time. ``key`` is an SQL expression for the serial key and unique key of the job ``n``."""
+    connection.execute(
+        f"""DO $$ DECLARE added bigint; BEGIN FOR n IN 1..{count} LOOP
+              INSERT INTO belay_jobs (kind, queue, state, meta, unique_key, unique_mode, inserted_at)
+              VALUES ('k', 'q', 'held', jsonb_build_object('$serial', {key}), {key}, 'incomplete', 'epoch')
+              RETURNING id INTO added;
+              UPDATE belay_jobs SET state = 'running' WHERE id = added;
+              UPDATE belay_jobs SET state = 'succeeded', finished_at = 'epoch' WHERE id = added;
+            END LOOP; END $$""".encode()
+    )
+
+
+def test_periodic_sweep_reads_a_finished_job_once_under_an_old_snapshot(
+    worker, connection, old_transaction, clock
+):
+    finish_jobs(connection, "md5(n::text)", 200)
+    first, second = add_serial(worker.store, clock, "a", 2)
+    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", [first])
+    with worker.store.share_sweep(now=clock.now()) as view:
+        view.resettle_workflows(now=clock.now())  # This reads the entries of held jobs, in the table's order.
+        assert worker.count_reads(lambda: view.resettle_lines(now=clock.now())) < 20
+    assert get_states(worker.store, [second]) == ["ready"]
+
+
+def test_enqueue_for_a_busy_key_does_not_read_its_finished_jobs(worker, connection, old_transaction, clock):
+    finish_jobs(connection, "'a'::text", 100)
+    add_serial(worker.store, clock, "a")
+    worker.add("x", unique_key="a", unique_mode="incomplete")
+    assert worker.count_reads(lambda: add_serial(worker.store, clock, "a")) < 20
+    assert worker.count_reads(lambda: worker.add("x", unique_key="a", unique_mode="incomplete")) < 20
 
 
 def test_sweeper_advances_the_lines_that_another_sdk_left(worker, connection, clock):
