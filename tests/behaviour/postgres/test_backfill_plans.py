@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 from django_belay.storage.postgres import schema
+from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
 from tests.behaviour.postgres.test_claim_plan import (
@@ -27,8 +28,13 @@ from tests.behaviour.postgres.test_sweep_plans import JOBS, SIGNALS
 
 pytestmark = pytest.mark.slow
 
+TABLES = ("belay_jobs", "belay_signals", "belay_steps", "belay_events")
 #: The statements that read a part of the backfill, and why.
-READS_BACKFILL: dict[str, str] = {}
+READS_BACKFILL = {
+    "dump_counts": "It counts everything.",
+    "queue_stats": "It counts the waiting jobs, up to a limit.",
+    "find_turns_unindexed": "It is the fallback for a fair queue without its index.",
+}
 
 QUIET_SITE = """
 WITH job AS (
@@ -46,7 +52,7 @@ def connection(postgres_server: PostgresServer) -> Iterator[psycopg.Connection[A
         psycopg.connect(database.dsn, autocommit=True, cursor_factory=psycopg.ClientCursor) as connection,
     ):
         schema.migrate(connection, partitions={"q": PARTITION})
-        for table in ("belay_jobs", "belay_signals", "belay_steps", "belay_events"):
+        for table in TABLES:
             connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)".encode())
         connection.execute(QUIET_SITE, {"now": EARLIER})
         connection.execute("VACUUM ANALYZE")
@@ -63,18 +69,25 @@ def connection(postgres_server: PostgresServer) -> Iterator[psycopg.Connection[A
         yield connection
 
 
-def count_rows(node: dict[str, Any]) -> int:
-    removed = node.get("Rows Removed by Filter", 0) + node.get("Rows Removed by Index Recheck", 0)
-    return int((node["Actual Rows"] + removed) * node["Actual Loops"])
+def reads_backfill(node: dict[str, Any]) -> bool:
+    """A sequential scan counts even if these parameters don't reach it."""
+    if not (node.get("Relation Name") or node.get("Index Name", "")).startswith("belay_"):
+        return False
+    rows = (node["Actual Rows"] + node.get("Rows Removed by Filter", 0)) * node["Actual Loops"]
+    return rows > MAX_ROWS or (node["Node Type"] == "Seq Scan" and node["Relation Name"] in TABLES)
 
 
-@pytest.mark.parametrize("name", list_planned_statements())
+@pytest.mark.parametrize(
+    "name", [name for name in list_planned_statements() if any(table in statement(name) for table in TABLES)]
+)
 def test_statement_does_not_read_the_backfill(connection: psycopg.Connection[Any], name: str) -> None:
     """A statement that is listed but reads few rows fails too, so that the list stays true."""
+    params = make_params(name, NEW)
+    connection.execute("DEALLOCATE ALL")
     scans = [
-        (get_plan.__name__, node["Node Type"], node.get("Index Name"), count_rows(node))
-        for get_plan in (explain, explain_generic)
-        for node in get_plan(connection, name, make_params(name, NEW))
-        if ("Relation Name" in node or "Index Name" in node) and count_rows(node) > MAX_ROWS
+        (get_plan.__name__, node["Node Type"], node.get("Index Name") or node["Relation Name"])
+        for get_plan in ((explain, explain_generic) if params and not is_unprepared(name) else (explain,))
+        for node in get_plan(connection, name, params)
+        if reads_backfill(node)
     ]
     assert bool(scans) == (name in READS_BACKFILL), scans

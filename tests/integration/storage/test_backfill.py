@@ -53,7 +53,7 @@ def test_statements_are_planned_again_after_a_backfill() -> None:
     settings = connection.connection.execute(SETTINGS).fetchall()
     with transaction.atomic():
         connection.connection.execute("PREPARE own AS SELECT 1")
-        jobs.echo.enqueue_many([{"value": n} for n in range(postgres.REPLAN_AFTER)])
+        jobs.echo.enqueue_many([{"value": n} for n in range(5 * postgres.REPLAN_AFTER)])
         assert count_reads(use_client) < 100
         assert connection.connection.execute("EXECUTE own").fetchall() == [(1,)]
         assert connection.connection.execute(SETTINGS).fetchall() == settings

@@ -1,5 +1,6 @@
 -- erase_payload · belay_jobs, belay_steps, belay_events, belay_signals primary keys
 -- Erase all application data in every link of a finished job, keeping its structure and counters.
+-- Arrays are used because a join might scan a table whose statistics are out of date.
 WITH link AS MATERIALIZED ({links}), job AS (
   SELECT j.id, j.state, j.meta, left(encode(sha256(convert_to({address}, 'UTF8')), 'hex'), 32) || ':' AS inbox
     FROM belay_jobs AS j WHERE j.id = ANY(ARRAY(SELECT link.id FROM link)) ORDER BY j.id FOR UPDATE
@@ -26,12 +27,12 @@ WITH link AS MATERIALIZED ({links}), job AS (
   RETURNING j.id, j.state, j.queue
 ), steps AS (
   UPDATE belay_steps AS s SET value = convert_to('{"$erased":true}', 'UTF8')
-    FROM erased WHERE s.job_id = erased.id AND s.value IS NOT NULL
+   WHERE s.job_id = ANY(ARRAY(SELECT erased.id FROM erased)) AND s.value IS NOT NULL
 ), events AS (
   UPDATE belay_events AS e SET payload = '{"$erased": true}'
-    FROM erased WHERE e.job_id = erased.id
+   WHERE e.job_id = ANY(ARRAY(SELECT erased.id FROM erased))
 ), signals AS (
-  DELETE FROM belay_signals AS s USING erased WHERE s.scope = 'job:' || erased.id
+  DELETE FROM belay_signals AS s WHERE s.scope = ANY(ARRAY(SELECT 'job:' || erased.id FROM erased))
 ), messages AS (
   DELETE FROM belay_signals AS s USING job AS j JOIN erased USING (id)
    WHERE s.scope = ANY(%(deleted)s::text[]) AND s.name > j.inbox AND s.name < j.inbox || 'z' AND {may_receive}
