@@ -40,17 +40,11 @@ READS_ALL_HISTORY = {
     **because("It is the fallback for a fair queue without its index.", "find_turns_unindexed"),
     **because("It must find every line, and a worker runs it once a minute.", "list_step_lines"),
     **because("Pruning must find every old row, and runs rarely.", "prune_rate", "prune_signals"),
-    "find_held_keys": "Not fixed yet.",
-    "find_stalled_lines": "Not fixed yet.",
-    "release_first_jobs": "Not fixed yet.",
-
-    "new_held_jobs": "Not fixed yet.",
-    "page_awaiting": "Not fixed yet.",
-    "page_debounced_lines": "Not fixed yet.",
-    "page_held": "Not fixed yet.",
-    "page_inboxes": "Not fixed yet.",
-    "page_serial_lines": "Not fixed yet.",
-    "page_signals": "Not fixed yet.",
+    **because(
+        "It must find a row at any position, and runs at most once per sweep.",
+        "new_held_jobs", "page_awaiting", "page_debounced_lines", "page_held", "page_inboxes", "page_serial_lines",
+        "page_signals",
+    ),
 }  # fmt: skip
 #: The statements that may read the dead rows of the job or key that they are given, and why.
 READS_OWN_HISTORY = {
@@ -65,13 +59,11 @@ READS_OWN_HISTORY = {
         "has_open_member", "put_message",
     ),
     **because("It must find every job that waits on a scope.", "find_waiters", "lock_rows", "put_signal"),
-
-    "find_by_unique_key": "Not fixed yet.",
-    "find_key_holder": "Not fixed yet.",
-    "find_last_runs": "Not fixed yet.",
-    "find_waiting_jobs": "Not fixed yet.",
-    "insert_unique": "Not fixed yet.",
-    "merge_calls": "Not fixed yet.",
+    **because(
+        "Only reading all of a key's entries proves that no job holds it, or that none committed late.",
+        "find_by_unique_key", "find_held_keys", "find_key_holder", "find_last_runs", "find_stalled_lines",
+        "find_waiting_jobs", "insert_jobs", "insert_unique", "merge_calls", "release_first_jobs",
+    ),
 }  # fmt: skip
 #: The statements that no job causes, and that are not checked.
 NOT_CHECKED = {
@@ -209,6 +201,18 @@ def make_params(name: str, job_id: int) -> dict[str, Any]:
     values = make_values(job_id)
     if "%(field)s" not in statement(name):
         values["key"] = get_key(job_id)  # In a claim, it is the partition's field.
+    if name == "insert_jobs":
+        job = {
+            "kind": "k",
+            "queue": "q",
+            "input": {},
+            "meta": {},
+            "state": "ready",
+            "priority": 0,
+            "max_attempts": 1,
+        }
+        keys = ({"unique_key": get_key(job_id), "unique_mode": mode} for mode in ("incomplete", "always"))
+        values["rows"] = json.dumps([job | key for key in keys])
     values |= OVERRIDES.get(name, {})
     params = {}
     for param, cast in re.findall(r"%\((\w+)\)s\)?::(\w+(?:\[\])?)", statement(name)):
