@@ -32,6 +32,9 @@ def run_jobs(number: int) -> int:
 
 if __name__ == "__main__":
     django.setup()
+    from django_belay.db import postgres
+
+    postgres.REPLAN_AFTER = 3  # A connection that prepares statements then discards its plans several times.
     with ThreadPoolExecutor(THREADS) as pool:
         correct = sum(pool.map(run_jobs, range(THREADS)))
     print(f"{correct} of {2 * THREADS * ROUNDS}")

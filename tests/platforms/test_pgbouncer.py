@@ -45,7 +45,7 @@ def test_listen_dsn_bypasses_pooler(scenario: Scenario, bouncer: Bouncer) -> Non
 
 @pytest.mark.full
 def test_prepared_statements_work_through_pooler(
-    pgbouncer_path: str, scenario: Scenario, bouncer: Bouncer
+    pgbouncer_path: str, scenario: Scenario, bouncer: Bouncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not supports_prepared_statements(pgbouncer_path):
         # Skip even under --require-tools: CI uses Debian's older version if it cannot build PgBouncer.
@@ -54,6 +54,8 @@ def test_prepared_statements_work_through_pooler(
         scenario.start_worker(bouncer.dsn(scenario.dsn), options={"prepare": "always"}) for _ in range(2)
     ]
     scenario.insert_waves(3)
+    monkeypatch.setenv("BELAY_TEST_WORKER_OPTIONS", '{"STORAGE": {"OPTIONS": {"prepare": "always"}}}')
+    assert scenario.run("tests.platforms.client", through=bouncer.dsn(scenario.dsn)) == "64 of 64\n"
     scenario.assert_completes()
     for worker in workers:
         assert NOT_PREPARED not in worker.log
