@@ -32,6 +32,7 @@ RETRY_S: Final = 0.05
 MAX_BATCH_BYTES: Final = 262_144
 #: The number of tails in one read.
 MAX_READ: Final = 32
+_NO_LINES: Final = Tail()
 
 
 def _list_members(run: Run) -> Sequence[Run]:
@@ -40,8 +41,10 @@ def _list_members(run: Run) -> Sequence[Run]:
 
 def may_keep_log(run: Run) -> bool:
     """Return whether a run's messages may be stored. Those of an encrypted job could reveal its input."""
-    members = _list_members(run)
-    return not (run.definition.options.encrypted or any(is_encrypted(one.job.input) for one in members))
+    for member in _list_members(run):
+        if is_encrypted(member.job.input):
+            return False
+    return not run.definition.options.encrypted
 
 
 class BufferedLog:
@@ -56,7 +59,10 @@ class BufferedLog:
 
     def __init__(self, run: Run, writer: LogWriter) -> None:
         self.leases = run.leases
-        self.earlier = {member.job.id: Tail() for member in _list_members(run) if member.is_first}
+        self.earlier: dict[int, Tail] = {}
+        for member in _list_members(run):
+            if member.is_first:
+                self.earlier[member.job.id] = _NO_LINES
         self.due_at = monotonic() + INTERVAL_S
         self.closed: threading.Event | None = None
         self.has_failed = False

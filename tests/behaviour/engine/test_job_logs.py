@@ -183,6 +183,25 @@ def test_failing_formatter_reveals_no_arguments(run, monkeypatch):
     assert run(lambda: logger.warning("%s paid", "Jane")) == ["%s paid (could not be formatted: ValueError)"]
 
 
+def test_logging_that_was_configured_since_the_previous_job_is_captured(run, monkeypatch):
+    child, seen = logging.getLogger("shop.orders.refunds.late"), []
+    assert run(lambda: child.warning("first")) == ["first"]
+    logger.handlers.clear()
+    assert run(lambda: child.warning("no handlers")) == ["no handlers"]
+    monkeypatch.setattr(child, "propagate", False)
+    assert run(lambda: child.warning("no propagation")) == ["no propagation"]
+    add_handler(child, Redacting())
+    assert run(lambda: child.warning("Jane")) == ["someone"]
+    child.handlers[0].addFilter(lambda record: seen.append(record.msg) or True)
+    assert run(lambda: child.warning("new filter")) == seen == ["new filter"]
+    assert child.handlers[0].filters[-1].__module__ == HANDLER.__module__
+    child.handlers.clear()
+    run(lambda: None)
+    # This replaces a placeholder, so the number of loggers stays the same.
+    monkeypatch.setattr(parent := logging.getLogger("shop.orders.refunds"), "propagate", False)
+    assert run(lambda: parent.warning("new logger")) == ["new logger"]
+
+
 def test_filter_of_a_handler_sees_each_record_once(run):
     seen = []
     add_handler(logger, None, lambda record: seen.append(record.msg) or True)

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 import threading
+from dataclasses import dataclass, field
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from django_belay._compat.cpython import list_loggers
 from django_belay.engine.durable.concurrency.pools import find_caller
@@ -76,21 +77,69 @@ class _RecordingFilter(logging.Filter):
         return self
 
 
+@dataclass(slots=True)
+class _Configuration:
+    """Everything that ``install()`` depends on, as it left it.
+
+    Attributes:
+        entries: All loggers and placeholders, except the root logger.
+        plain: The loggers that only pass their records on.
+        others: The other loggers, each with its ``propagate`` and its handlers.
+        outputs: The project's handlers, each with its filters.
+    """
+
+    entries: list[object]
+    plain: list[logging.Logger] = field(default_factory=list)
+    others: list[tuple[logging.Logger, bool, list[logging.Handler]]] = field(default_factory=list)
+    outputs: list[tuple[logging.Handler, list[Any]]] = field(default_factory=list)
+
+    def is_current(self) -> bool:
+        # This runs before every job, and generators would double its cost.
+        for logger in self.plain:
+            if logger.handlers or not logger.propagate:
+                return False
+        for logger, propagate, handlers in self.others:
+            if logger.handlers != handlers or logger.propagate is not propagate:
+                return False
+        for handler, filters in self.outputs:
+            if handler.filters != filters:
+                return False
+        return self.entries == list(list_loggers().values())
+
+
+_installed: _Configuration | None = None
+
+
 def install() -> None:
     """Put the handler in place before a run, because imports and jobs can configure logging at any time."""
-    for logger in [logging.root, *list_loggers().values()]:
-        if not isinstance(logger, logging.Logger) or (
-            logger.propagate and logger.parent and not logger.handlers
-        ):
+    global _installed
+    if _installed and _installed.is_current():
+        return
+    found = _Configuration(list(list_loggers().values()))
+    for logger in [logging.root, *found.entries]:
+        if not isinstance(logger, logging.Logger):
+            continue
+        propagate = logger.propagate
+        if propagate and logger.parent and not logger.handlers:
+            found.plain.append(logger)
             continue
         others = [handler for handler in logger.handlers if handler is not HANDLER]
-        handlers = [*others, HANDLER] if logger is logging.root or not logger.propagate else others
+        handlers = [*others, HANDLER] if logger is logging.root or not propagate else others
         if handlers != logger.handlers:
-            logger.handlers = handlers  # Another thread may be iterating over the old list.
-        for handler in filter(_is_output, others):
-            if not (handler.filters and isinstance(handler.filters[-1], _RecordingFilter)):
-                filters = [one for one in handler.filters if not isinstance(one, _RecordingFilter)]
-                handler.filters = [*filters, _RecordingFilter(handler)]
+            logger.handlers = handlers.copy()  # Another thread may be iterating over the old list.
+        found.others.append((logger, propagate, handlers))
+        found.outputs += ((handler, _add_filter(handler)) for handler in filter(_is_output, others))
+    _installed = found
+
+
+def _add_filter(handler: logging.Handler) -> list[Any]:
+    """Make a ``_RecordingFilter`` the last filter of a handler, and return a copy of its filters."""
+    filters = list(handler.filters)
+    if not (filters and isinstance(filters[-1], _RecordingFilter)):
+        filters = [one for one in filters if not isinstance(one, _RecordingFilter)]
+        filters.append(_RecordingFilter(handler))
+        handler.filters = filters.copy()
+    return filters
 
 
 def is_capturing() -> bool:
