@@ -41,12 +41,9 @@ class HeldLeases:
         now = time.monotonic()
         with self._lock:
             for job_id, attempt, renew_for_s in entries:
-                self._by_lease[job_id, leased_by] = _HeldLease(
-                    lease=Lease(job_id=job_id, attempt=attempt, leased_by=leased_by),
-                    owner=owner,
-                    since=now,
-                    renew_until=None if renew_for_s is None else now + renew_for_s,
-                )
+                lease = Lease(job_id, attempt, leased_by)
+                renew_until = None if renew_for_s is None else now + renew_for_s
+                self._by_lease[job_id, leased_by] = _HeldLease(lease, owner, now, renew_until)
 
     def remove(self, pairs: Iterable[LeaseKey]) -> None:
         with self._lock:

@@ -12,7 +12,6 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import zip_longest
-from queue import Empty, Queue
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
@@ -75,8 +74,8 @@ class AckWriter:
         self._on_delayed = on_delayed
         self._on_released = on_released
         self._on_due_later = on_due_later
-        # Before Python 3.13, SimpleQueue.get() can block forever if its timeout is very short.
-        self._inbox: Queue[Ack | None] = Queue()
+        self._inbox: deque[Ack] = deque()
+        self._woken = threading.Event()
         self._delayed: deque[_Delayed] = deque()
         self._lock = threading.Lock()
         self._unwritten: dict[LeaseKey, Ack] = {}
@@ -105,7 +104,8 @@ class AckWriter:
                     self._write_at = time.monotonic() + DEFER_S
                     self.wake()
                 return
-        self._inbox.put(ack)
+        self._inbox.append(ack)
+        self.wake()
 
     def set_deferring(self, is_deferring: bool) -> None:
         """Start or stop keeping simple acks for up to ``DEFER_S``."""
@@ -124,21 +124,26 @@ class AckWriter:
         written = []
         for ack, result in zip_longest(acks, results):
             if result is None:
-                self._inbox.put(ack)
+                self._inbox.append(ack)
             else:
                 written.append(ack.lease)
+        if len(written) < len(acks):
+            self.wake()
         self._finish(written)
 
     def submit(self, acks: Sequence[Ack], wait: bool) -> list[StoredOutcome | None]:
         """Queue acks. With ``wait``, block until they are written and return what each one stored."""
-        futures = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks if wait]
+        futures = self._watch(acks) if wait else ()
         for ack in acks:
             self.put(ack)
-        return [future.result() for future in futures]
+        return list(map(Future.result, futures))
+
+    def _watch(self, acks: Sequence[Ack]) -> list[Future[StoredOutcome | None]]:
+        return [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks]
 
     def put_and_wait(self, acks: Sequence[Ack], timeout_s: float) -> None:
         """Queue acks, and wait up to ``timeout_s`` for them to be written."""
-        written = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks]
+        written = self._watch(acks)
         self.submit(acks, wait=False)
         concurrent.futures.wait(written, timeout_s)
 
@@ -163,7 +168,8 @@ class AckWriter:
 
     def wake(self) -> None:
         """Wake the writer thread if it is waiting for acks."""
-        self._inbox.put(None)
+        if not self._woken.is_set():
+            self._woken.set()
 
     def run_once(self) -> None:
         """Write one group of acks, or wait for acks to arrive."""
@@ -189,20 +195,12 @@ class AckWriter:
         wait_s = self._queue_overdue()
         if self._delayed:
             wait_s = min(wait_s, max(self._retry_at - time.monotonic(), 0.001))
-        group: list[Ack] = []
-        try:
-            first = cores.wait(self._inbox.get, timeout=wait_s)
-            if first is not None:
-                group.append(first)
-                may_wait = not self._is_deferring if first.is_simple else self._is_deferring
-                if self._is_busy and may_wait:
-                    time.sleep(GATHER_S)
-            while len(group) < MAX_GROUP_SIZE:
-                ack = self._inbox.get_nowait()
-                if ack is not None:
-                    group.append(ack)
-        except Empty:
-            pass
+        if not self._inbox:
+            cores.wait(self._woken.wait, wait_s)
+        if self._inbox and self._is_busy and self._inbox[0].is_simple != self._is_deferring:
+            time.sleep(GATHER_S)
+        self._woken.clear()
+        group = [self._inbox.popleft() for _ in range(min(len(self._inbox), MAX_GROUP_SIZE))]
         self._is_busy = len(group) > 1
         return group
 
@@ -273,24 +271,28 @@ class AckWriter:
 
     def _mark_written(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
         # Stale acks are discarded silently (§7).
-        pairs = zip(entries, results, strict=True)
-        written = [(entry.ack, result) for entry, result in pairs if result is not None]
-        for ack, result in written:
-            if future := self._awaited.pop(ack.lease.key, None):
+        written, has_released = [], False
+        for entry, result in zip(entries, results, strict=True):
+            if result is None:
+                continue
+            ack = entry.ack
+            written.append(ack.lease)
+            if self._awaited and (future := self._awaited.pop(ack.lease.key, None)):
                 future.set_result(StoredOutcome.from_ack(ack, result))
-        for ack, _ in written:
-            if not ack.is_simple and (due := _get_due_time(ack.outcome)):
-                self._on_due_later(due)
-        self._finish([ack.lease for ack, _ in written])
-        if any(not ack.is_simple and isinstance(r, Applied) and r.state != "awaiting" for ack, r in written):
+            if not ack.is_simple:
+                has_released |= isinstance(result, Applied) and result.state != "awaiting"
+                if due := _get_due_time(ack.outcome):
+                    self._on_due_later(due)
+        self._finish(written)
+        if has_released:
             self._on_released()  # A dependent, a parent, a follow-up or the job itself may be claimable now.
 
     def _finish(self, leases: Sequence[Lease]) -> None:
         if leases:
             with self._unwritten_lock:
                 for lease in leases:
-                    self._unwritten.pop(lease.key, None)
-                    if dropped := self._awaited.pop(lease.key, None):
+                    self._unwritten.pop(key := lease.key, None)
+                    if dropped := self._awaited.pop(key, None):
                         dropped.set_result(None)
             self._on_done(leases)
 

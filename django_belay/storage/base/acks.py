@@ -25,13 +25,11 @@ class Ack:
     @property
     def is_simple(self) -> bool:
         """Whether the ack finishes a job that has no workflow, parent, follow-ups or reason to look up."""
-        return (
-            self.lease.workflow_id is None
-            and self.lease.parent_id is None
-            and not self.enqueue
-            and isinstance(self.outcome, (Succeeded, Failed, Cancelled))
-            and not (type(self.outcome) is Cancelled and self.outcome.reason == CANCEL_REQUESTED)
-        )
+        if self.enqueue or self.lease.workflow_id is not None or self.lease.parent_id is not None:
+            return False
+        if isinstance(self.outcome, (Succeeded, Failed)):
+            return True
+        return isinstance(self.outcome, Cancelled) and self.outcome.reason != CANCEL_REQUESTED
 
     def get_follow_ups(self, read_status: Callable[[], RunStatus]) -> tuple[NewJob, ...]:
         """Return the jobs to insert once the outcome is written. A continuation gets the unspent budget."""

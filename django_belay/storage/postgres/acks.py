@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from itertools import chain, count
 
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes, Continued, Snoozed, apply_outcome
-from django_belay.contract.state import is_terminal
+from django_belay.contract.state import State, is_terminal
 from django_belay.exceptions import Contended
 from django_belay.records.lines import get_line
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
@@ -21,7 +20,6 @@ from django_belay.storage.postgres.grouping import (
     MIXED_WAIT_SHARE,
     chunks,
     create_wait_budget,
-    group_by,
     send_grouped,
 )
 from django_belay.storage.postgres.insert import insert_follow_ups
@@ -60,10 +58,10 @@ class AckMixin(BookmarkMixin):
             return acks[index].lease.workflow_id, acks[index].lease.parent_id
 
         def send(indices: Sequence[int]) -> Mapping[int, AckResult | Exception]:
-            wait_ms = next_wait_ms()
-            if wait_ms is not None and len(set(map(get_locks, indices))) > 1:
+            group, wait_ms = [acks[index] for index in indices], next_wait_ms()
+            if wait_ms is not None and not group[0].is_simple and len(set(map(get_locks, indices))) > 1:
                 wait_ms = int(wait_ms * MIXED_WAIT_SHARE)
-            sent = self._send_acks([acks[index] for index in indices], wait_ms=wait_ms, now=now)
+            sent = self._send_acks(group, wait_ms=wait_ms, now=now)
             return dict(zip(indices, sent, strict=True))
 
         results: dict[int, AckResult]
@@ -78,7 +76,8 @@ class AckMixin(BookmarkMixin):
     def _send_acks(
         self, acks: Sequence[Ack], *, wait_ms: int | None, now: datetime
     ) -> Sequence[AckResult | Contended]:
-        if all(ack.is_simple for ack in acks):
+        """Write acks that are either all simple or all not."""
+        if acks[0].is_simple:
             return _send_simple(self.session, acks, poke=self.poke, now=now)
 
         def operation(transaction: Transaction) -> TransitionResult:
@@ -114,10 +113,13 @@ def _group_acks(acks: Sequence[Ack]) -> list[Sequence[int]]:
 
     Simple acks have their own groups. Those come first, because they never wait for a lock.
     """
-    seen: defaultdict[int, count[int]] = defaultdict(count)
-    groups = group_by(range(len(acks)), lambda n: (acks[n].is_simple, next(seen[acks[n].lease.job_id])))
-    others = [chunks(group, MAX_GROUP) for group in groups if not acks[group[0]].is_simple]
-    return [*(group for group in groups if acks[group[0]].is_simple), *chain(*others)]
+    seen: dict[int, int] = {}
+    simple: defaultdict[int, list[int]] = defaultdict(list)
+    others: defaultdict[int, list[int]] = defaultdict(list)
+    for index, ack in enumerate(acks):
+        occurrence = seen[ack.lease.job_id] = seen.get(ack.lease.job_id, 0) + 1
+        (simple if ack.is_simple else others)[occurrence].append(index)
+    return [*simple.values(), *(chunk for group in others.values() for chunk in chunks(group, MAX_GROUP))]
 
 
 def _send_simple(
@@ -149,10 +151,14 @@ def read_simple_acks(
 
 def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> Params:
     """Return the parameters of ``apply_changes``."""
-    return encode_changes(
-        (ack.lease.job_id, "running", ack.lease, apply_outcome(ack.outcome, now=now, cancel_requested=False))
-        for ack in acks
-    )
+    fenced: list[tuple[int, State, Lease, Changes]] = []
+    outcome = None
+    for ack in acks:
+        if ack.outcome is not outcome:  # The jobs that return None share theirs.
+            outcome = ack.outcome
+            changes = apply_outcome(outcome, now=now, cancel_requested=False)
+        fenced.append((ack.lease.job_id, "running", ack.lease, changes))
+    return encode_changes(fenced)
 
 
 def _build_intent(ack: Ack, now: datetime) -> Intent:
