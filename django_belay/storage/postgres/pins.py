@@ -7,7 +7,6 @@ A job is therefore identified by its ID and its insertion time, which no SDK cha
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from copy import copy
 from datetime import datetime
 from types import MappingProxyType
 from typing import Any, NamedTuple, Self
@@ -36,7 +35,8 @@ class PinMixin(StoreMixin):
     _pins: Mapping[int, datetime] = MappingProxyType({})
 
     def pinned_to(self, jobs: Iterable[Job]) -> Self:
-        view = copy(self)
+        view = object.__new__(type(self))  # copy() would take five times as long.
+        view.__dict__ = self.__dict__.copy()
         # A timestamp that was clamped when it was loaded would never match its row.
         view._pins = {job.id: job.inserted_at for job in jobs if EARLIEST < job.inserted_at < LATEST}
         return view

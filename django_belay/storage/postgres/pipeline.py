@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Self
@@ -22,6 +22,9 @@ _BEGIN = b"BEGIN ISOLATION LEVEL READ COMMITTED"
 _SET_REQUIRED_SETTINGS = b"SET LOCAL array_nulls = on"
 _PLAN_AS_NEEDED = b"SELECT set_config('plan_cache_mode', 'auto', true)"
 _PLAN_GENERIC = b"SELECT set_config('plan_cache_mode', 'force_generic_plan', true)"
+# Reading a member from an enum's class is slow.
+_BEGUN = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+_BINARY, _TEXT = PyFormat.BINARY, PyFormat.TEXT
 
 
 class PipelinedTransaction:
@@ -54,8 +57,7 @@ class PipelinedTransaction:
                     self.connection.run_commands([self._literal(b"ROLLBACK")])
 
     def _has_begun(self) -> bool:
-        status = self.connection.pgconn.transaction_status
-        return status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+        return self.connection.pgconn.transaction_status in _BEGUN
 
     def _get_rows(self, index: int) -> Rows:
         if index >= len(self._results):
@@ -77,7 +79,9 @@ class PipelinedTransaction:
             commands.append(self._literal(_BEGIN))
             if not connection.has_required_settings:
                 commands.append(self._literal(_SET_REQUIRED_SETTINGS))
-        commands += self._prepare([name for name, _ in queued])
+        for name in dict(queued):
+            if name not in connection.prepared and connection.can_prepare and not is_unprepared(name):
+                commands.append(self._prepare(name))
         for name, params in queued:
             if connection.has_generic_plans and is_generic(name) != self._is_generic:
                 self._is_generic = not self._is_generic
@@ -91,15 +95,10 @@ class PipelinedTransaction:
     def _literal(self, text: bytes) -> Command:
         return partial(self.connection.pgconn.send_query_params, text, None), None
 
-    def _prepare(self, names: Sequence[str]) -> Iterator[Command]:
-        """Yield a command for each statement that this connection must prepare first."""
-        connection = self.connection
-        for name in dict.fromkeys(names):
-            if connection.can_prepare and name not in connection.prepared and not is_unprepared(name):
-                send = partial(
-                    connection.pgconn.send_prepare, name.encode(), numbered_statement(name)[0].encode()
-                )
-                yield send, partial(self._mark_prepared, name)
+    def _prepare(self, name: str) -> Command:
+        text = numbered_statement(name)[0]
+        send = partial(self.connection.pgconn.send_prepare, name.encode(), text.encode())
+        return send, partial(self._mark_prepared, name)
 
     def _mark_prepared(self, name: str, _result: PGresult) -> None:
         self.connection.prepared.add(name)
@@ -107,15 +106,17 @@ class PipelinedTransaction:
     def _bind(self, name: str, params: Params | None) -> Callable[[], None]:
         pgconn = self.connection.pgconn
         text, keys = numbered_statement(name)
-        values, formats = self._dump([params[key] for key in keys] if params else [])
+        values, formats = self._dump(map(params.__getitem__, keys) if params else ())
         if self.connection.can_prepare and not is_unprepared(name):
             return partial(pgconn.send_query_prepared, name.encode(), values, formats)
         return partial(pgconn.send_query_params, text.encode(), values, None, formats)
 
-    def _dump(self, values: list[Any]) -> tuple[Sequence[Any], Sequence[int] | None]:
+    def _dump(self, params: Iterable[Any]) -> tuple[Sequence[Any], Sequence[int] | None]:
         """Convert parameters without declaring their types, which every statement gives as casts."""
-        values = [array_parameter(value) if type(value) is list else value for value in values]
-        formats = [PyFormat.BINARY if isinstance(v, bytes | bytearray) else PyFormat.TEXT for v in values]
+        values, formats = [], []
+        for value in params:
+            values.append(array_parameter(value) if type(value) is list else value)
+            formats.append(_BINARY if isinstance(value, (bytes, bytearray)) else _TEXT)
         transformer = self.connection.transformer
         return transformer.dump_sequence(values, formats), transformer.formats
 

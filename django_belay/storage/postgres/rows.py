@@ -125,6 +125,8 @@ def array_parameter(values: list[Any]) -> str | list[Any]:
 
     JSON and PostgreSQL write numbers, nulls, timestamps and strings without escapes in the same way.
     """
+    if not values:
+        return "{}"
     try:
         items = orjson.dumps(values).decode()[1:-1]
     except TypeError:

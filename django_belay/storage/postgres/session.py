@@ -7,8 +7,8 @@ caller's Django connection.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 import psycopg
@@ -152,28 +152,31 @@ _UNAVAILABLE = (
 _LIMIT_ERRORS = (pg.ProgramLimitExceeded, pg.StatementTooComplex, pg.TooManyColumns, pg.TooManyArguments)
 
 
-@contextmanager
-def translate_errors() -> Iterator[None]:
-    """Convert psycopg errors to django_belay exceptions."""
-    try:
-        yield
-    except (pg.DeadlockDetected, pg.SerializationFailure, pg.LockNotAvailable) as error:
-        raise Contended(f"The operation conflicted with another transaction: {_first_line(error)}") from error
-    except pg.QueryCanceled as error:
-        raise StatementTimeout(f"A statement took too long or was cancelled: {_first_line(error)}") from error
-    except pg.UndefinedTable as error:
-        raise SchemaMissing(
-            f"A table is missing: {_first_line(error)}. "
-            "Run 'manage.py belay_migrate' (or 'migrate') on this database."
-        ) from error
-    except pg.UniqueViolation as error:
-        raise Conflict(_first_line(error)) from error
-    except _LIMIT_ERRORS as error:
-        raise StorageError(f"PostgreSQL rejected the statement: {_first_line(error)}") from error
-    except (psycopg.OperationalError, *_UNAVAILABLE) as error:
-        raise Unavailable(f"PostgreSQL is unavailable: {_first_line(error)}") from error
-    except psycopg.Error as error:
-        raise StorageError(f"PostgreSQL rejected the statement: {_first_line(error)}") from error
+class translate_errors:  # noqa: N801 - named like contextlib.suppress
+    """A context manager that converts psycopg errors to django_belay exceptions."""
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, psycopg.Error):
+            raise _translate(error) from error
+
+
+def _translate(error: psycopg.Error) -> Exception:
+    text = _first_line(error)
+    if isinstance(error, pg.DeadlockDetected | pg.SerializationFailure | pg.LockNotAvailable):
+        return Contended(f"The operation conflicted with another transaction: {text}")
+    if isinstance(error, pg.QueryCanceled):
+        return StatementTimeout(f"A statement took too long or was cancelled: {text}")
+    if isinstance(error, pg.UndefinedTable):
+        return SchemaMissing(
+            f"A table is missing: {text}. Run 'manage.py belay_migrate' (or 'migrate') on this database."
+        )
+    if isinstance(error, pg.UniqueViolation):
+        return Conflict(text)
+    if isinstance(error, (psycopg.OperationalError, *_UNAVAILABLE)) and not isinstance(error, _LIMIT_ERRORS):
+        return Unavailable(f"PostgreSQL is unavailable: {text}")
+    return StorageError(f"PostgreSQL rejected the statement: {text}")
 
 
 def _first_line(error: BaseException) -> str:

@@ -22,7 +22,7 @@ def pool():
     with closing(postgres.worker_session(pool_size=1)) as session:
 
         def reconnect():
-            with session._connection() as opened:
+            with session.borrow() as opened:
                 return opened
 
         yield reconnect

@@ -62,7 +62,7 @@ def remote(postgres_server: PostgresServer, network: Proxy) -> Iterator[PoolSess
 
 def shorten_timeout(session: PoolSession) -> None:
     """Make the session's only connection time out sooner. Its replacement has the usual timeout."""
-    with session._connection() as connection:
+    with session.borrow() as connection:
         connection.statement_timeout_s = 0.3
 
 
@@ -131,7 +131,7 @@ def wait_for(session: PoolSession) -> None:
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="requires TCP_USER_TIMEOUT")
 def test_connections_use_tcp_keepalives(remote: PoolSession) -> None:
     """Keepalives detect a lost server even on an idle connection."""
-    with remote._connection() as connection, socket.socket(fileno=os.dup(connection.fileno())) as tcp:
+    with remote.borrow() as connection, socket.socket(fileno=os.dup(connection.fileno())) as tcp:
         assert tcp.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert 0 < tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 60
         assert 0 < tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) <= 60_000
