@@ -7,6 +7,7 @@ connection's ``settings_dict``, ``in_atomic_block`` and ``ensure_connection()``.
 from __future__ import annotations
 
 import sys
+import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -21,6 +22,8 @@ from django.db.transaction import Atomic
 from django.dispatch import Signal
 from django.http import HttpResponse
 from django.utils import autoreload
+
+from django_belay._compat.cpython import find_running_loop
 
 Callback = Callable[[], Any]
 
@@ -254,6 +257,15 @@ def extend_connection_params(
     """Add to the parameters that the connection's backend passes to the driver."""
     get_params = connection.get_connection_params
     connection.get_connection_params = lambda: {**defaults, **get_params(), **overrides}
+
+
+def list_connections() -> list[Any]:
+    """Return ``connections.all(initialized_only=True)``, without the two exceptions that it raises per alias."""
+    local = getattr(connections._connections, "_storage", None)  # type: ignore[attr-defined]
+    if type(local) is not threading.local or find_running_loop():  # asgiref then uses a context variable.
+        return connections.all(initialized_only=True)
+    created = local.__dict__
+    return [created[alias] for alias in connections.settings if alias in created]
 
 
 def watch_new_connections(callback: Callable[[Any], Any]) -> None:

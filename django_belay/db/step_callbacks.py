@@ -5,12 +5,11 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from django.db import connections
-
 from django_belay._compat.django import (
     count_commit_callbacks,
     is_test_block,
     list_commit_callbacks,
+    list_connections,
     observe_robust_callbacks,
 )
 from django_belay.deferred import EngineCallback, always_runs, has_priority
@@ -21,7 +20,7 @@ def watch_callbacks() -> list[WatchedCallbacks]:
     """Start to watch the callbacks that this thread adds to its open blocks. This makes no query."""
     return [
         StepCallbacks(connection)
-        for connection in connections.all(initialized_only=True)
+        for connection in list_connections()
         if connection.in_atomic_block and not is_test_block(connection, -1)
     ]
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from django.db import connections
-
 from django_belay import conf
-from django_belay._compat.django import count_commit_callbacks, is_test_block, list_commit_callbacks
+from django_belay._compat.django import (
+    count_commit_callbacks,
+    is_test_block,
+    list_commit_callbacks,
+    list_connections,
+)
 from django_belay.db import storage_for_client
 from django_belay.db.step_callbacks import StepCallbacks
 from django_belay.db.transactions import CallersTransaction
@@ -25,7 +28,7 @@ def watch_transactions() -> list[WatchedTransaction]:
     """Start to watch the transactions that application code has open in this thread."""
     return [
         _Transaction(connection)
-        for connection in connections.all(initialized_only=True)
+        for connection in list_connections()
         if connection.connection is not None
         and CallersTransaction(connection.alias).is_in_callers_transaction()
     ]
@@ -40,7 +43,7 @@ def watch_block(callback: Callable[[], None]) -> Callable[[], bool] | None:
 
     probes = [
         CommitProbe(connection, commit)
-        for connection in connections.all(initialized_only=True)
+        for connection in list_connections()
         if connection.in_atomic_block and not is_test_block(connection, -1)
     ]
     return (lambda: any(probe.is_rolled_back() for probe in probes)) if probes else None
@@ -48,7 +51,7 @@ def watch_block(callback: Callable[[], None]) -> Callable[[], bool] | None:
 
 def connections_need_reset() -> bool:
     """Return whether one of this thread's connections is in a transaction or is broken."""
-    for connection in connections.all(initialized_only=True):
+    for connection in list_connections():
         if connection.connection is None:
             continue
         if CallersTransaction(connection.alias).is_in_callers_transaction():

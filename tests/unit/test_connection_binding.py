@@ -1,11 +1,31 @@
 """The binding of a connection to a database other than PostgreSQL."""
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
+from django.db import connections
 from django.db.utils import ConnectionHandler, OperationalError
 
+from django_belay._compat.django import list_connections
 from django_belay.db.job_connections.binding import Binding
+
+
+def test_each_thread_and_task_lists_only_its_own_connections():
+    def create():
+        assert list_connections() == []
+        return [connections["default"]], list_connections()
+
+    async def create_in_task():
+        return create()
+
+    def create_in_thread():
+        return create(), asyncio.run(create_in_task())
+
+    with ThreadPoolExecutor(1) as thread:
+        for created, listed in thread.submit(create_in_thread).result():
+            assert listed == created
 
 
 def test_sqlite_connection_that_was_closed_in_its_block_is_reported(tmp_path, django_db_blocker, caplog):

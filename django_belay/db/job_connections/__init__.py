@@ -18,7 +18,7 @@ from django.core.cache import caches
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 
 from django_belay import conf
-from django_belay._compat.django import clear_query_log, watch_new_connections
+from django_belay._compat.django import clear_query_log, list_connections, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.budget import ConnectionBudget, django_pool_size
 from django_belay.db.job_connections.reports import Reports
@@ -71,9 +71,8 @@ class JobConnections:
 
     def after_job(self) -> None:
         """Release the calling thread's connections, as Django does at the end of a request."""
-        connection: Any
         self._thread.may_be_connected, is_connected = True, False  # Closing may raise.
-        for connection in connections.all(initialized_only=True):
+        for connection in list_connections():
             clear_query_log(connection)
             if binding := getattr(connection, "_belay_binding", None):
                 binding.report_open_transaction()

@@ -58,7 +58,7 @@ class Binding:
             if run is not self.run:
                 self.run = run
                 run.resources[self] = _ConnectionResource(self, run)
-            for step in run.list_timed_steps():
+            for step in run.list_timed_steps() if run.timed_steps else ():
                 step.resources[self] = run.resources[self]
             if self.was_interrupted:
                 with run.uninterrupted():

@@ -58,9 +58,10 @@ class PostgresBinding(Binding):
         )
 
     def _bind_and_connect(self) -> None:
-        super()._bind_and_connect()
+        Binding._bind_and_connect(self)  # This runs for every query, and super() is slow.
         # Django also gets here at the end of an atomic() block, before it runs the on_commit() callbacks.
-        self._transactions.update(expects_query=self.connection.in_atomic_block)
+        if not self._pool.is_direct:
+            self._transactions.update(expects_query=self.connection.in_atomic_block)
 
     def _is_lost(self, previous: Run | None) -> bool:
         raw = self.connection.connection
@@ -132,8 +133,7 @@ class PostgresBinding(Binding):
         """Connect within the budget. Return false if the server has no room."""
         self._release_budget()  # Job code may call connect() on an open connection.
         # A job that holds a connection does not wait for a second one: two such jobs could deadlock.
-        bindings = [item for item in list(run.resources) if isinstance(item, PostgresBinding)] if run else []
-        self._pool.budget.acquire(run, wait=not any(binding._is_counted for binding in bindings))
+        self._pool.budget.acquire(run, wait=not (run and _holds_connection(run)))
         self._is_counted = self._is_connecting = True
         self._named_cursors = count_server_side_cursors(self.connection)
         try:
@@ -187,9 +187,10 @@ class PostgresBinding(Binding):
         with run.uninterrupted() if run else nullcontext(), self.lock:
             session, self._session = self._session, None
             try:
-                with suppress(psycopg.Error):  # An interruption can leave a query running.
-                    self.cancel_query(self.connection.connection)
-                if self._is_counted and self.connection.pool:
+                if self.connection.connection.pgconn.transaction_status == TransactionStatus.ACTIVE:
+                    with suppress(psycopg.Error):  # An interruption has left a query running.
+                        self.cancel_query(self.connection.connection)
+                if self._is_counted and not session and self.connection.pool:
                     self._reset_for_django_pool(self.connection.connection)
                 if not (session and self._keep(session)):
                     self._django.close()
@@ -238,6 +239,10 @@ class PostgresBinding(Binding):
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._pool.process_id
+
+
+def _holds_connection(run: Run) -> bool:
+    return any(isinstance(item, PostgresBinding) and item._is_counted for item in list(run.resources))
 
 
 def is_server_full(error: BaseException) -> bool:
