@@ -34,7 +34,8 @@ _TAG_BYTES: Final = 16
 
 def is_encrypted(input: Any) -> bool:
     """Return whether a stored job input is encrypted."""
-    if not (isinstance(input, Mapping) and isinstance(input.get(ENCRYPTED_MARKER), str)):
+    # The check for an abstract class is slow.
+    if not (isinstance(input, (dict, Mapping)) and isinstance(input.get(ENCRYPTED_MARKER), str)):
         return False
     return all(name == ENCRYPTED_MARKER or str(input[name]).startswith(DIGEST_PREFIX) for name in input)
 

@@ -124,7 +124,7 @@ class Lease:
         return cls(job.id, job.attempt, job.leased_by, job.workflow_id, job.parent_id)
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True, unsafe_hash=True)  # Read-only, but frozen=True would slow down every step.
 class RunStatus:
     """The job's state, lease holder, cancel flag and budget, re-read before a step runs (§8.2)."""
 
@@ -153,7 +153,7 @@ class RunStatus:
         return self.state == "running" and self.leased_by in (lease.leased_by, None)
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)  # Read-only, like RunStatus.
 class Step:
     """A recorded step of a job (§8.2). ``value`` is the step's encoded return value."""
 

@@ -228,7 +228,7 @@ class Run:
     @property
     def is_active(self) -> bool:
         """Whether the job's code is still running, and the caller is not a process that it has forked."""
-        return not (self.has_ended or self._is_forked())
+        return not self.has_ended and os.getpid() == self._process_id
 
     @property
     def is_interrupted(self) -> bool:
@@ -269,8 +269,9 @@ class Run:
 
     def end(self) -> None:
         """Mark the job's code as finished and stop delivering interrupts. This may be called repeatedly."""
-        with self._lock:
-            self.has_ended = True
+        if not self.has_ended:
+            with self._lock:
+                self.has_ended = True
         self._defer_interrupts()
 
     def exit_if_forked(self) -> None:
@@ -294,8 +295,6 @@ class Run:
 
     def _enter(self, kind: Callable[[Run], AbstractContextManager[None]]) -> AbstractContextManager[Any]:
         """Defer or allow the interrupts of the run, and with them the timeouts of the caller's steps."""
-        if not self.timed_steps:
-            return kind(self)
         with ExitStack() as stack:
             for run in (*reversed(self.list_timed_steps()), self):
                 stack.enter_context(kind(run))
@@ -303,11 +302,11 @@ class Run:
 
     def engine(self) -> AbstractContextManager[None]:
         """Return a context manager that defers interrupts and raises them on entry and exit."""
-        return self._enter(_EngineCall)
+        return self._enter(_EngineCall) if self.timed_steps else _EngineCall(self)
 
     def uninterrupted(self) -> AbstractContextManager[None]:
         """Return a context manager that defers interrupts without raising them, as a commit requires."""
-        return self._enter(_Uninterrupted)
+        return self._enter(_Uninterrupted) if self.timed_steps else _Uninterrupted(self)
 
     @contextmanager
     def timeout_paused(self) -> Iterator[None]:
@@ -335,7 +334,7 @@ class Run:
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""
-        return self._enter(_UserCode)
+        return self._enter(_UserCode) if self.timed_steps else _UserCode(self)
 
     def interrupt(self, reason: Interruption) -> bool:
         """Interrupt the run, and return whether it was still running.
@@ -417,7 +416,7 @@ class Run:
 
     def _defer_interrupts(self) -> None:
         # Threads that the job starts may call the engine too, but the flag describes the run's own thread.
-        if threading.get_ident() != self._thread_id:
+        if not (self._in_user_code or self._sent) or threading.get_ident() != self._thread_id:
             return
         with self._lock:
             self._in_user_code = False

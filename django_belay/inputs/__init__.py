@@ -148,7 +148,7 @@ class InputCodec:
             InvalidInput: An argument is missing, unexpected or of the wrong type.
             ConfigurationError: An annotation is undefined or unsupported.
         """
-        if not isinstance(input, Mapping):
+        if not isinstance(input, (dict, Mapping)):  # The check for an abstract class is slow.
             raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, path, decode=True)
 

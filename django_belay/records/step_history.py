@@ -105,7 +105,8 @@ class Header:
 
 def unwrap(data: JSON) -> JSON:
     """Return a decoded step value without its header, if it has one."""
-    return data["value"] if isinstance(data, dict) and data.keys() == {HEADER_MARKER, "value"} else data
+    is_wrapped = isinstance(data, dict) and len(data) == 2 and HEADER_MARKER in data
+    return data.get("value", data) if is_wrapped else data
 
 
 def plain_value(name: str, data: JSON) -> JSON:

@@ -199,7 +199,7 @@ class Attempt:
 
     def __enter__(self) -> None:
         self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
-        self.root.is_legacy = self.has_calls and not self.calls.stop and self.steps.history.version == 1
+        self.root.is_legacy = bool(self._calls) and not self.calls.stop and self.steps.history.version == 1
         self._tokens = current_attempt.set(self), current_sequence.set(self.root)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
@@ -269,10 +269,14 @@ class Attempt:
     @block
     def in_step(self, sequence: CallSequence, invocation: Invocation) -> Generator[None, None, None]:
         """Enter the sequence of a step's function."""
+        calls = self.calls
         try:
             self.run.running_steps[sequence.path] = None
-            with sequence.entered():
+            token = sequence.enter()
+            try:
                 yield
+            finally:
+                current_sequence.reset(token)
         except BaseException as error:
             note_step(error, sequence.parents)
             log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
@@ -284,8 +288,8 @@ class Attempt:
             raise
         finally:
             self.run.running_steps.pop(sequence.path, None)
-            self.calls.drop_deferred(sequence.path)
-        self.calls.simulate_crash()
+            calls.drop_deferred(sequence.path)
+        calls.simulate_crash()
 
     def _keep_error(self, sequence: CallSequence, error: Exception) -> None:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
@@ -295,15 +299,16 @@ class Attempt:
 
     def admit(self, function: Callable[..., Any]) -> None:
         """Raise ``Cancel`` in a step that has just been entered, unless its function may run."""
-        if self.calls.cleanup.marks_progress:
-            self.calls.cleanup.mark_step(self.calls.sequence)
-        if self.calls.cleanup.is_requested:
+        calls = self.calls
+        if calls.cleanup.marks_progress:
+            calls.cleanup.mark_step(calls.sequence)
+        if calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 self.wait(self._create_cancel_wait)
-            self.calls.cleanup.start()
-        if self._must_settle():
+            calls.cleanup.start()
+        if calls.effects and self._must_settle():
             self.effects.settle()
-        self.calls.simulate_crash(self.calls.sequence.path)
+        calls.simulate_crash(is_before_step=True)
 
     async def admit_async(self, function: Callable[..., Any]) -> None:
         if self.calls.cleanup.marks_progress:
@@ -315,7 +320,7 @@ class Attempt:
         if self._must_settle():
             async with self.coordinator.in_order():
                 await self.coordinator.call(self.effects.settle)
-        self.calls.simulate_crash(self.calls.sequence.path)
+        self.calls.simulate_crash(is_before_step=True)
 
     def _must_settle(self) -> bool:
         """Return whether a call is undecided, and the step that has just been entered has nothing to replay."""

@@ -108,7 +108,7 @@ class Finisher:
         if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()
         optional_acks = [self._build_ack(result, duration_s) for result in results]
-        acks = [ack for ack in optional_acks if ack is not None]
+        acks = list(filter(None, optional_acks))
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         call_hook(self._hooks.after_job)
         if run.log:
@@ -145,7 +145,7 @@ class Finisher:
     def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
         self._services.rollups.count_run(result.run, outcome, duration_s)
-        if isinstance(outcome, Retried | Failed | Frozen):
+        if isinstance(outcome, (Retried, Failed, Frozen)):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
         result.references = sys.getrefcount(result.error)
         _log_outcome(job, outcome, duration_s, result.error, self._log_level)

@@ -149,7 +149,7 @@ class IsolatedExecutor:
 
     def isolate_suspect(self, run: Run) -> Run:
         """Move a run to a process of its own if the job may have crashed a worker process."""
-        if isinstance(run, IsolatedRun | DecidedRun) or not is_crash_suspect(run.job):
+        if not is_crash_suspect(run.job) or isinstance(run, IsolatedRun | DecidedRun):
             return run
         worker_log.warning(
             "Job %s (%s) was running when a worker process died; running it in a separate process.",

@@ -310,11 +310,11 @@ class Calls:
         self.undoable.clear()
 
     @block
-    def durable(self) -> Generator[None, None, None]:
-        """Make a durable call from synchronous code."""
+    def durable(self, has_markers: bool = False) -> Generator[None, None, None]:
+        """Make a durable call from synchronous code. See ``begin_call()`` for the argument."""
         is_direct = not called_from_task.get()
         if is_direct:
-            self.begin_call()
+            self.begin_call(has_markers)
         self.record_caught()
         try:
             yield
@@ -331,11 +331,12 @@ class Calls:
         if self._services.crash_test and not path_checks.is_concurrent(self):
             self._services.crash_test.check_variables(call)
 
-    def simulate_crash(self, before: str = "") -> None:
-        """Let a test end the run after its latest record, or ``before`` a step's function. This does not block."""
+    def simulate_crash(self, *, is_before_step: bool = False) -> None:
+        """Let a test end the run after its latest record, or before a step's function. This does not block."""
         test = self._services.crash_test
         if test is None or self._stop or self.steps.is_cancel_requested:
             return
+        before = self.sequence.path if is_before_step else ""
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
         # The next run can declare a compensation again under a new name, which must not be a new point.
@@ -346,17 +347,22 @@ class Calls:
 
     def check_suspended(self) -> None:
         """Like ``check_stop()``, but remember that a cleanup job must make the call if the job is cancelled."""
-        if isinstance(self._stop, Park | Snooze | BranchBlocked):
+        if self._stop is not None and isinstance(self._stop, Park | Snooze | BranchBlocked):
             self.cleanup.note_refusal(self.sequence)
         self.check_stop()
 
-    def begin_call(self) -> None:
-        """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+    def begin_call(self, has_markers: bool = False) -> None:
+        """Check that the job may make a durable call, which moves it past the outcomes that it has observed.
+
+        Args:
+            has_markers: Whether the call's cleanup markers are already known, which saves reading the stack.
+        """
         self.check_suspended()
         self.begun += 1
-        path_checks.check_repeats(self)
+        if self.early_tasks or self.early_insert:
+            path_checks.check_repeats(self)
         self.cleanup.begin_call()
-        for name in self.cleanup.find_markers(self.sequence):
+        for name in () if has_markers else self.cleanup.find_markers(self.sequence):
             marker = DeferredRecord(
                 name=name, error=None, header=Header(), value=None, sequence=self.root, other_tasks=()
             )

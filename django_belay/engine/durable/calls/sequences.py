@@ -6,7 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable, Generator, Hashable, Iterator
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import ref
@@ -95,12 +95,14 @@ class CallSequence:
     unawaited: Unawaited = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        self.unawaited = self.outer.unawaited if self.outer and self.outer.step is self.step else Unawaited()
+        outer = self.outer
+        self.unawaited = outer.unawaited if outer and outer.step is self.step else Unawaited()
         self.handles_cancel = self.is_task and is_handling(Cancel)
-        self.is_legacy = self.outer is not None and self.outer.is_legacy
-        self.numbers_tasks = (self.outer or self).numbers_tasks
-        self.live_tasks = set() if self.outer is None else self.outer.live_tasks
-        self.live_sequences = set() if self.outer is None else self.outer.live_sequences
+        if outer is None:
+            self.is_legacy, self.live_tasks, self.live_sequences = False, set(), set()
+        else:
+            self.is_legacy, self.numbers_tasks = outer.is_legacy, outer.numbers_tasks
+            self.live_tasks, self.live_sequences = outer.live_tasks, outer.live_sequences
         self.live_sequences.add(ref(self, self.live_sequences.discard))
 
     def release_tasks(self) -> None:
@@ -147,10 +149,14 @@ class CallSequence:
         with self.entered():
             return function(*args)
 
+    def enter(self) -> Token[CallSequence | None]:
+        """Make this the caller's sequence, until it resets ``current_sequence`` with the token."""
+        self.owner = get_caller()
+        return current_sequence.set(self)
+
     @block
     def entered(self) -> Generator[None, None, None]:
-        self.owner = get_caller()
-        token = current_sequence.set(self)
+        token = self.enter()
         try:
             yield
         finally:

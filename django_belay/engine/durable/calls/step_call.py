@@ -148,6 +148,7 @@ class StepCall:
         calls = self._calls = attempt.calls
         self._steps = calls.steps
         self._run = attempt.run
+        self._services = attempt.services
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
         calls.begin_call()
         with self._run.engine():
@@ -223,7 +224,8 @@ class StepCall:
 
     def run(self, function: Callable[[], Any]) -> Any:
         self._outer.batch = 0
-        with self._calls.durable():
+        # Naming the call may have ended a replay, during which no markers are written.
+        with self._calls.durable(has_markers=not self._history.loaded):
             if self._is_recorded():
                 return self._attempt.run_step(self._name, self._replay)
             for delay_s in self._delays_for_tasks():
@@ -252,7 +254,7 @@ class StepCall:
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
-            started_at, value = self._attempt.services.clock.now(), None
+            started_at, value = self._services.clock.now(), None
             try:
                 value = function()
             finally:
@@ -326,7 +328,7 @@ class StepCall:
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
-            started_at, value = self._attempt.services.clock.now(), None
+            started_at, value = self._services.clock.now(), None
             try:
                 value = await function()
             finally:
@@ -370,7 +372,7 @@ class StepCall:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
         if not self._policy.checks_repeatability:
             return False
-        needs_reset = self._attempt.services.hooks.connections_need_reset
+        needs_reset = self._services.hooks.connections_need_reset
         is_clean = not (needs_reset and needs_reset())
         reason = self._find_reason_for_new_run(is_clean) if self._has_failed else None
         if reason:
@@ -381,7 +383,7 @@ class StepCall:
         message = "Job %s will replay its step history before it retries step %r, because %s."
         worker_log.info(message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job))
         # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
-        resume_at = until if self._is_alone() else self._attempt.services.clock.now()
+        resume_at = until if self._is_alone() else self._services.clock.now()
         self._note_wait(resume_at)
         raise self._calls.request_stop(path_checks.RetryInNewRun(resume_at))
 
@@ -458,7 +460,7 @@ class StepCall:
             keys.asks_on_loop[self._definition.identifier] = True
             # A step that was not expected to ask blocks the loop here. Its later calls in this process don't.
             if self._must_store_key():
-                keys.call_off_loop(self._store_key, self._attempt.services.hooks)
+                keys.call_off_loop(self._store_key, self._services.hooks)
         return keys.format_key(self._attempt.job, self._key_record.key_name)
 
     def _check_key(self) -> None:
@@ -559,7 +561,7 @@ class StepCall:
         if self._has_lost_key:  # The function has caught the mismatch, so its result must not be recorded.
             self._calls.check_stop()
         self._has_returned = True
-        duration = self._attempt.services.clock.now() - started_at
+        duration = self._services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
     def _note_effects(self, result: object) -> None:
@@ -574,7 +576,7 @@ class StepCall:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
         if not self._history.unreached:
             return
-        if self._attempt.services.options.strict_replay == "freeze" and not self._calls.cleanup.is_requested:
+        if self._services.options.strict_replay == "freeze" and not self._calls.cleanup.is_requested:
             yield from self._delays_for_gap()
         position = self._header.position
         sequence = self._outer
@@ -714,11 +716,11 @@ class StepCall:
             retry = self._steps.find(f"{RETRY}{self._name}:{previous_attempt}") if previous_attempt else None
             if retry and not self._has_waited:
                 until = self._calls.backoffs.get_end(retry)
-                if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
+                if until > self._services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
-            services = self._attempt.services
+            services = self._services
             if self._owes_queue_units and not charge_retry(self._run, services):
                 self._retry_in_new_run("its queue's rate limit has no room", services.clock.now())
         self._owes_queue_units = False
@@ -728,7 +730,7 @@ class StepCall:
             self._header.has_restored = self._inner_header.has_restored = self._instances.has_restored
 
     def _note_nested_error(self, error: Exception) -> None:
-        if self._outer.step and self._attempt.services.options.step_defaults:
+        if self._outer.step and self._services.options.step_defaults:
             self._outer.step.nested_errors.append(error)
 
     def _note_failure(self, error: BaseException) -> None:
@@ -745,7 +747,7 @@ class StepCall:
 
     def _retry(self, error: Exception) -> None:
         """Record a failed attempt and back off, unless the failure is final."""
-        options, services = self._policy.options, self._attempt.services
+        options, services = self._policy.options, self._services
         job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
         backoff = options.backoff or services.options.backoff
         if self._throttle and has_retry_after(error):
@@ -798,7 +800,7 @@ class StepCall:
         """Add the header to a result, without the fields of instances if they would make the record too large."""
         if self._header.instances:
             try:
-                envelope.encode(self._header.wrap(value), limit=self._attempt.services.options.max_step_bytes)
+                envelope.encode(self._header.wrap(value), limit=self._services.options.max_step_bytes)
             except (StepTooLarge, envelope.EnvelopeError):
                 self._header.instances = LOST
         return self._header.wrap(value)

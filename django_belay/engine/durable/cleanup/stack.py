@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from inspect import currentframe
-from itertools import takewhile
+from itertools import chain
 from types import FrameType
+from typing import Any
 
 from django_belay._compat.event_loop import list_frames
 from django_belay.engine.durable.calls.sequences import CallSequence
@@ -14,6 +16,8 @@ from django_belay.exceptions import Cancel
 
 # The functions that call a step's function.
 _STEP_CALLERS = ("Steps.perform", "Attempt.perform_async")
+# The modules that call a job's function.
+_JOB_CALLERS = frozenset({"django_belay.engine.durable.job_call", "django_belay.engine.execution.runner"})
 
 
 def examine(sequence: CallSequence) -> tuple[int | None, bool]:
@@ -35,19 +39,19 @@ def examine(sequence: CallSequence) -> tuple[int | None, bool]:
 
 
 def list_callers(sequence: CallSequence) -> Iterator[FrameType]:
-    yield from list_own_frames()
-    for task in find_owners(sequence):
-        yield from takewhile(_is_in_job, reversed(list(list_frames(task.get_coro()))))
+    return chain(list_own_frames(), *map(_list_task_frames, find_owners(sequence)))
+
+
+def _list_task_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    for caller in reversed(list(list_frames(task.get_coro()))):
+        if caller.f_globals.get("__name__") in _JOB_CALLERS:
+            return
+        yield caller
 
 
 def list_own_frames() -> Iterator[FrameType]:
     """Yield the job's Python frames in this thread, innermost first."""
     caller = currentframe()
-    while caller is not None and _is_in_job(caller):
+    while caller is not None and caller.f_globals.get("__name__") not in _JOB_CALLERS:
         yield caller
         caller = caller.f_back
-
-
-def _is_in_job(caller: FrameType) -> bool:
-    module = caller.f_globals.get("__name__")
-    return module not in ("django_belay.engine.durable.job_call", "django_belay.engine.execution.runner")

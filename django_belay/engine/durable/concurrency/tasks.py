@@ -141,9 +141,11 @@ def is_in_job_thread(task: asyncio.Task[Any]) -> bool:
 
 def find_owners(sequence: CallSequence) -> list[asyncio.Task[Any]]:
     """Return the calling task, or the task that called this thread, followed by the tasks around it."""
-    inner = _task_sequence.get()
-    owners = (get_caller(), *(one.owner for one in (*(inner.chain() if inner else ()), *sequence.chain())))
-    return [owner for owner in dict.fromkeys(owners) if isinstance(owner, asyncio.Task)]
+    owners = {get_caller(): None}
+    for one in (_task_sequence.get(), sequence):
+        while one is not None:
+            owners[one.owner], one = None, one.outer
+    return [owner for owner in owners if isinstance(owner, asyncio.Task)]
 
 
 async def let_run(root: CallSequence, before_yield: Callable[[], None]) -> None:

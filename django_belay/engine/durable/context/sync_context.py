@@ -441,9 +441,8 @@ def get_attempt(context: JobContext) -> Attempt:
 
 def get_context(attempt: Attempt) -> JobContext:
     """Return the ``ctx`` of an attempt, which is the same object until the attempt is closed."""
-    if JobContext not in attempt.contexts:
-        attempt.contexts.setdefault(JobContext, JobContext(attempt))
-    return attempt.contexts[JobContext]  # type: ignore[no-any-return]
+    contexts = attempt.contexts
+    return contexts.get(JobContext) or contexts.setdefault(JobContext, JobContext(attempt))  # type: ignore[no-any-return]
 
 
 class JobLog(logging.LoggerAdapter[logging.Logger]):

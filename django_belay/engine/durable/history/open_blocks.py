@@ -61,6 +61,8 @@ class OpenBlocks:
 
     def record_ended(self, steps: Steps, *, all_threads: bool = False) -> None:
         """Record the results for the blocks that have ended. Only a thread itself can safely ask about its own."""
+        if not self._by_thread:
+            return
         for thread in list(self._by_thread) if all_threads else [threading.get_ident()]:
             entries, ended = self._by_thread.get(thread, []), []
             # A block that has ended contains the latest calls, because add() first removes those of earlier blocks.
