@@ -136,7 +136,7 @@ class AckWriter:
         futures = self._watch(acks) if wait else ()
         for ack in acks:
             self.put(ack)
-        return list(map(Future.result, futures))
+        return [future.result() for future in futures] if wait else []
 
     def _watch(self, acks: Sequence[Ack]) -> list[Future[StoredOutcome | None]]:
         return [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks]

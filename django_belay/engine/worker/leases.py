@@ -29,10 +29,11 @@ class LeaseTracker:
 
     def release(self, leases: Sequence[Lease]) -> None:
         """Stop tracking and renewing these leases."""
+        keys = [lease.key for lease in leases]
         with self._lock:
-            for lease in leases:
-                self._held.pop(lease.key, None)
-        self._send({"t": "done", "j": [lease.key for lease in leases]})
+            for key in keys:
+                self._held.pop(key, None)
+        self._send({"t": "done", "j": keys})
 
     def delay(self, leases: Sequence[Lease]) -> None:
         """Report leases whose acks are delayed, so that they are renewed only for the ack retry period."""

@@ -331,7 +331,7 @@ class Producer:
             self._unconfirmed.append(round_.identity)  # The journal has claimed the other queues' jobs.
             return self._claim(round_, unlimited=unlimited, to_check=to_check)
 
-        counts = Counter(job.queue for job in claimed.jobs)
+        counts = Counter([job.queue for job in claimed.jobs])
         round_.claimed.update(counts)
         if limited is not None:
             self.planner.record_limited_claim(
@@ -626,7 +626,7 @@ class Producer:
 
 def _is_in_line(job: Job) -> bool:
     """Return whether a job is serial or debounced, so that another may be waiting for it to finish."""
-    return bool(get_line(job.unique_key, get_serial_key(job.meta)))
+    return bool((job.unique_key or job.meta) and get_line(job.unique_key, get_serial_key(job.meta)))
 
 
 def _needs_history(run: Run) -> bool:

@@ -176,7 +176,7 @@ class StepCall:
             parents=(*outer.parents, name), call=name, position=position, arguments=arguments, hashes=hashes
         )
         self._header.batch = self._inner_header.batch = batch
-        forced.warn_if_skipped(history, attempt.job, name)
+        forced.warn_if_skipped(history, calls.cleanup.job, name)
         handlers.note_call(calls, name)
         if definition.undo:
             undo.note_call(attempt, definition, self._header, values)

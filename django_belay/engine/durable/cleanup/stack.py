@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from inspect import currentframe
 from itertools import chain
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from django_belay._compat.event_loop import list_frames
@@ -32,10 +32,14 @@ def examine(sequence: CallSequence) -> tuple[int | None, bool]:
             depth -= code.co_qualname in _STEP_CALLERS
             continue
         may_declare |= "on_abort" in code.co_names
-        names = (*code.co_names, *code.co_freevars) if found is None and code.co_exceptiontable else ()
-        if any(name == "Cancel" or namespace.get(name) is Cancel for name in names):
+        if found is None and code.co_exceptiontable and _names_cancel(code, namespace):
             found = max(depth, 0)
     return found, may_declare
+
+
+def _names_cancel(code: CodeType, namespace: dict[str, Any]) -> bool:
+    names = (*code.co_names, *code.co_freevars)
+    return any(name == "Cancel" or namespace.get(name) is Cancel for name in names)
 
 
 def list_callers(sequence: CallSequence) -> Iterator[FrameType]:
