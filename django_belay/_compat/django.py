@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from traceback import walk_tb
 from typing import Any, cast
@@ -259,13 +259,13 @@ def extend_connection_params(
     connection.get_connection_params = lambda: {**defaults, **get_params(), **overrides}
 
 
-def list_connections() -> list[Any]:
+def list_connections() -> Sequence[Any]:
     """Return ``connections.all(initialized_only=True)``, without the two exceptions that it raises per alias."""
     local = getattr(connections._connections, "_storage", None)  # type: ignore[attr-defined]
     if type(local) is not threading.local or find_running_loop():  # asgiref then uses a context variable.
         return connections.all(initialized_only=True)
     created = local.__dict__
-    return [created[alias] for alias in connections.settings if alias in created]
+    return [created[alias] for alias in connections.settings if alias in created] if created else []
 
 
 def watch_new_connections(callback: Callable[[Any], Any]) -> None:

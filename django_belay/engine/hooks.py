@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from django_belay.engine.durable.context.sync_context import JobContext
     from django_belay.engine.run import Run
 
+_NO_CONTEXT = nullcontext()
+
 
 @dataclass(slots=True, frozen=True)
 class StoredOutcome:
@@ -74,7 +76,7 @@ class Hooks:
     wants_start: Callable[[], bool] = lambda: True
     wants_outcome: Callable[[str], bool] = lambda kind: False
     attempt_failed: Callable[[Job, Retried | Failed | Frozen, BaseException], None] | None = None
-    around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext
+    around_attempt: Callable[[Job], AbstractContextManager[object]] = lambda job: _NO_CONTEXT
     lease_lost: Callable[[Job], None] | None = None
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None

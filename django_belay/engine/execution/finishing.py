@@ -52,12 +52,14 @@ class AttemptResult:
 
     Attributes:
         references: The exception's reference count before log handlers and signal receivers saw it.
+        ack: The ack that was built for the result. A job that lost its lease has none.
     """
 
     run: Run
     value: Any = None
     error: BaseException | None = None
     references: int = sys.maxsize
+    ack: Ack | None = None
 
     def __post_init__(self) -> None:
         if self.error is not None:
@@ -107,8 +109,11 @@ class Finisher:
                 result.error = _replace_error(result.error, run.pending())
         if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()
-        optional_acks = [self._build_ack(result, duration_s) for result in results]
-        acks = list(filter(None, optional_acks))
+        acks = []
+        for result in results:
+            result.ack = self._build_ack(result, duration_s)
+            if result.ack:
+                acks.append(result.ack)
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         call_hook(self._hooks.after_job)
         if run.log:
@@ -117,10 +122,11 @@ class Finisher:
         is_wanted = self._hooks.wants_outcome(run.job.kind) or (
             run.definition.extension is not None and any(result.error is not None for result in results)
         )
-        stored = iter(self.submit(acks, is_wanted))
+        outcomes = self.submit(acks, is_wanted)
         if is_wanted:
-            for result, ack in zip(results, optional_acks, strict=True):
-                self._report(result, next(stored, None) if ack else None, duration_s)
+            stored = iter(outcomes)
+            for result in results:
+                self._report(result, next(stored, None) if result.ack else None, duration_s)
             call_hook(self._hooks.after_job)
         return acks
 

@@ -19,10 +19,16 @@ MAX_TRIES = 4
 
 @dataclass(slots=True)
 class _HeldLease:
-    lease: Lease
+    key: LeaseKey
+    attempt: int
     owner: int
     since: float
     renew_until: float | None
+
+    @property
+    def lease(self) -> Lease:  # Most jobs finish before it is needed.
+        job_id, leased_by = self.key
+        return Lease(job_id, self.attempt, leased_by)
 
 
 class HeldLeases:
@@ -41,9 +47,9 @@ class HeldLeases:
         now = time.monotonic()
         with self._lock:
             for job_id, attempt, renew_for_s in entries:
-                lease = Lease(job_id, attempt, leased_by)
+                key = job_id, leased_by
                 renew_until = None if renew_for_s is None else now + renew_for_s
-                self._by_lease[job_id, leased_by] = _HeldLease(lease, owner, now, renew_until)
+                self._by_lease[key] = _HeldLease(key, attempt, owner, now, renew_until)
 
     def remove(self, pairs: Iterable[LeaseKey]) -> None:
         with self._lock:

@@ -23,7 +23,7 @@ class LeaseTracker:
         entries = []
         with self._lock:
             for lease, renew_for_s in leases:
-                self._held[lease.key] = lease
+                self._held[lease.job_id, lease.leased_by] = lease
                 entries.append((lease.job_id, lease.attempt, renew_for_s))
         self._send({"t": "held", "r": leased_by, "j": entries})
 

@@ -69,7 +69,7 @@ class CallSequence:
         is_legacy: Whether the run's history was started under version 1 of the rules.
         numbers_tasks: Whether asyncio tasks are numbered when they are created. Otherwise each is named after
             its first durable call.
-        live_sequences: The sequences of the run that still exist.
+        live_sequences: The sequences of the run that still exist, except the outermost.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
         unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.
     """
@@ -103,16 +103,20 @@ class CallSequence:
         else:
             self.is_legacy, self.numbers_tasks = outer.is_legacy, outer.numbers_tasks
             self.live_tasks, self.live_sequences = outer.live_tasks, outer.live_sequences
-        self.live_sequences.add(ref(self, self.live_sequences.discard))
+            self.live_sequences.add(ref(self, self.live_sequences.discard))
 
     def release_tasks(self) -> None:
         """Release the tasks of a finished run. Their context variables refer back to the sequences."""
         self.live_tasks.clear()
-        for reference in list(self.live_sequences):
+        self._release()
+        for reference in self.live_sequences.copy():
             sequence = reference()
             if sequence:
-                sequence.owner = None
-                sequence.unawaited.clear()
+                sequence._release()
+
+    def _release(self) -> None:
+        self.owner = None
+        self.unawaited.clear()
 
     @property
     def base(self) -> CallSequence:
