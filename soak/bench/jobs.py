@@ -9,7 +9,7 @@ from django.conf import settings
 from django_belay import job, step
 
 if "RATES" in settings.BELAY:
-    from soak.bench import limited_jobs  # noqa: F401
+    from soak.bench import limited_jobs, snapshot_jobs  # noqa: F401
 
 
 @job(queue="bench")

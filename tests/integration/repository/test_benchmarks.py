@@ -56,6 +56,11 @@ def test_startup(run):
     assert "belay_worker: " in run("soak.bench.startup --modules 2 --tasks 2 --rounds 1")
 
 
+def test_snapshot(run):
+    command = "soak.bench.snapshot fair debounced children step-limit --jobs 50 --backlog 2 --singles 1"
+    assert "step-limit " in run(command)
+
+
 @pytest.mark.parametrize(
     ("storage", "last_line"), [("postgres", "mean of 2 sweeps"), ("journal", "start of a new job")]
 )
