@@ -16,7 +16,7 @@ from soak.bench.peers.measurements import check_acks, drain
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import SCENARIOS, schedule
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS, DEPLOYED
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
@@ -79,7 +79,6 @@ def test_readme_quotes_persistent_connections_and_the_fewest_successful_runs() -
     orm = {
         OURS: rates(900, 900, 900),
         OURS + PERSISTENT: rates(600, 600, 600),
-        DEPLOYED.name + PERSISTENT: rates(1500, 1500, 1500),
         CELERY.name: rates(100, 100, 100),
         CELERY.name + PERSISTENT: [*rates(1100, 1300), {"error": "Crashed."}],
     }
@@ -91,9 +90,22 @@ def test_readme_quotes_persistent_connections_and_the_fewest_successful_runs() -
     text = " ".join(readme.render(make_results(scenarios | {"orm": orm}), original).split())
     assert "about 3,000 no-op jobs per second at the default concurrency, or 0.76 times" in text
     assert "0.50 times the rate of Celery" in text
-    assert "1.25 times with `--processes 2 --cpu-affinity`" in text
     assert "3.00 times the rate of DBOS. These are medians of at least 2 runs." in text
     assert "no-op jobs" not in readme.render(make_results(scenarios), original)
+
+
+def test_readme_gives_the_rate_of_the_bridge_beside_its_claim() -> None:
+    cases = {
+        label: rates(100 if case.system is CELERY else 7 * case.processes + 50 * case.is_distant)
+        for label, case in SCENARIOS["bridge"].cases.items()
+    }
+    original = readme.PATH.read_text("utf-8")
+    text = " ".join(readme.render(make_results({"bridge": cases}), original).split())
+    assert "after one more setting. A short task" in text
+    assert (
+        "0.70 times the rate of Celery with local servers, and at 1.20 times with servers 2 ms away." in text
+    )
+    assert "after one more setting.\n<!-- End -->" in readme.render(make_results({}), original)
 
 
 def test_sizing_guide_is_computed() -> None:
