@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol
 
 from django_belay.engine.clock import Clock
@@ -72,7 +73,7 @@ class CrashTest(Protocol):
         """Return whether the job's code goes on to read a part of an argument that a step has changed."""
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(slots=True, frozen=True)
 class Services:
     """The storage backend, clock, registry, options, hooks, write gate, recorder and queues of one process.
 
@@ -105,3 +106,10 @@ class Services:
     def __post_init__(self) -> None:
         if self.queues is None:
             object.__setattr__(self, "queues", QueueTable(self.options))
+
+    def with_storage(self, storage: Storage) -> Services:
+        """Return a copy with another storage. Attempts need one, and ``replace()`` takes three times as long."""
+        return Services(storage, *_get_rest(self))
+
+
+_get_rest = attrgetter(*(one.name for one in fields(Services)[1:]))

@@ -6,6 +6,7 @@ import zlib
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from json import JSONDecoder
 from typing import Any
 
 from celery import Celery
@@ -21,6 +22,8 @@ logger = get_logger("django_belay.client")
 #: The arguments of ``publish()`` that only concern a broker. The others are properties of the message.
 _BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_policy", "timeout")
 _SCALARS = (str, int, float, type(None))
+#: Like Kombu's ``loads()``, which builds a decoder for each call.
+load_json = JSONDecoder(object_hook=json.object_hook).decode
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,10 +63,10 @@ class Message:
         if not value:
             return None
         properties = {
-            name: json.loads(item["json"]) if isinstance(item, dict) else item
+            name: load_json(item["json"]) if isinstance(item, dict) else item
             for name, item in value["properties"].items()
         }
-        return cls(**{**value, "headers": json.loads(value["headers"]), "properties": properties})
+        return cls(**{**value, "headers": load_json(value["headers"]), "properties": properties})
 
     def to_json(self) -> JSON:
         properties = {
@@ -143,7 +146,7 @@ def _is_storable(name: str, value: object) -> bool:
 
 def read_input(value: JSON) -> dict[str, Any]:
     """Restore the dates, decimals and other types that Kombu tags in JSON."""
-    return dict(json.loads(json.dumps(value)))
+    return dict(load_json(json.dumps(value)))
 
 
 def read_arguments(app: Celery, input: JSON) -> dict[str, Any]:

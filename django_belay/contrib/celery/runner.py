@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 from typing import Any, NoReturn
@@ -11,7 +12,6 @@ from celery import Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
-from kombu.utils import json
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
@@ -20,7 +20,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation, stores_errors
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
-from django_belay.contrib.celery.message import Message, read_input
+from django_belay.contrib.celery.message import Message, load_json, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
@@ -40,15 +40,21 @@ _moves: dict[tuple[int, datetime], dict[str, Any]] = {}
 
 def get_time_limits(task: Task, job: Job) -> tuple[float | None, float | None]:
     """Return the hard and soft time limits of the call that created a job."""
+    message = job.input.get("message")
+    hard, soft = _get_call_limits(job, load_json(message["headers"]) if message else None)
+    return hard or task.time_limit or task.app.conf.task_time_limit, soft or _get_soft_default(task)
+
+
+def _get_call_limits(job: Job, headers: dict[str, Any] | None) -> Sequence[Any]:
+    """Return the limits that were passed to ``apply_async()``, given the headers of the job's own message."""
+    if headers is not None:
+        return headers.get("timelimit") or (None, None)
     options = job.input.get("options") or {}
-    hard, soft = options.get("time_limit"), options.get("soft_time_limit")
-    if message := job.input.get("message"):
-        hard, soft = json.loads(message["headers"]).get("timelimit") or (None, None)
-    conf = task.app.conf
-    return (
-        hard or task.time_limit or conf.task_time_limit,
-        soft or task.soft_time_limit or conf.task_soft_time_limit,
-    )
+    return options.get("time_limit"), options.get("soft_time_limit")
+
+
+def _get_soft_default(task: Task) -> Any:
+    return task.soft_time_limit or task.app.conf.task_soft_time_limit
 
 
 class TaskRunner:
@@ -75,9 +81,11 @@ class TaskRunner:
         self._process_monitor = monitor
         self._run = TaskRun(context=context, task_id="")
         self._is_terminated = False
+        self._soft_limit_s: float | None = None
 
     def run(self, message: Message | None, call: dict[str, Any]) -> JSON:
         """Run the job's message. If it has none, get one by calling ``apply_async()`` with ``call``."""
+        _, self._soft_limit_s = _get_call_limits(self._context.job, message.headers if message else None)
         token = current_task_run.set(self._run)
         try:
             last_event, stored_message = self._read_events()
@@ -254,7 +262,7 @@ class TaskRunner:
             self._announce_revoked(request, "terminated", revocation["signal"])
             return int(revocation["signal"])
 
-        _, soft_limit_s = get_time_limits(self._task, self._context.job)
+        soft_limit_s = self._soft_limit_s or _get_soft_default(self._task)
         run = get_attempt(self._context).run
         return self._process_monitor.watch(run, soft_limit_s=soft_limit_s, find_signal=find_signal)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextvars import Context, ContextVar, copy_context
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from time import monotonic
@@ -104,7 +103,7 @@ class Attempt:
         """The process's services, with a storage that cannot reach another job with this job's ID."""
         if self._pinned_services is None:
             services = self._process_services
-            self._pinned_services = replace(services, storage=services.storage.pinned_to([self.run.job]))
+            self._pinned_services = services.with_storage(services.storage.pinned_to([self.run.job]))
         return self._pinned_services
 
     @property

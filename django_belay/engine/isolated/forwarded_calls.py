@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from operator import methodcaller
 from typing import Any, NamedTuple, cast
 
 from django_belay.engine.isolated.pipe import Pipe
@@ -21,11 +20,13 @@ class Call(NamedTuple):
     """A request from a task's process."""
 
     number: int
-    method: Callable[[Storage], Any]
+    method: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
     def execute(self, storage: Storage) -> Response:
         try:
-            return Response(self.number, self.method(storage))
+            return Response(self.number, getattr(storage, self.method)(*self.args, **self.kwargs))
         except BelayError as error:
             return Response(self.number, error=(type(error), error.args, vars(error)))
         except Exception as error:
@@ -77,13 +78,13 @@ class WorkerLink:
         """Return a storage that forwards a run's calls, and makes those that it cannot forward on ``own``."""
         return cast(Storage, _Methods(partial(self._call, run, own)))
 
-    def _call(self, run: Run, own: Storage, method: Callable[[Storage], Any]) -> Any:
+    def _call(self, run: Run, own: Storage, method: str, /, *args: Any, **kwargs: Any) -> Any:
         # A fork must not use the pipe. Behind a pooler, the task's transaction may hold the only connection.
         if not run._is_forked() and not find_job_transaction():
             with self._call_lock:
                 if not run.has_ended:
-                    return self._exchange(Call(next(self._numbers), method)).get()
-        return method(own)
+                    return self._exchange(Call(next(self._numbers), method, args, kwargs)).get()
+        return getattr(own, method)(*args, **kwargs)
 
     def _exchange(self, call: Call) -> Response:
         self.report(call)
@@ -95,8 +96,8 @@ class WorkerLink:
 
 
 class _Methods:
-    def __init__(self, call: Callable[[Callable[[Storage], Any]], Any]) -> None:
+    def __init__(self, call: Callable[..., Any]) -> None:
         self._call = call
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self._call(methodcaller(name, *args, **kwargs))
+        return partial(self._call, name)

@@ -5,10 +5,39 @@ from __future__ import annotations
 import pickle
 import socket
 from collections import deque
+from collections.abc import Callable
+from dataclasses import fields
+from datetime import UTC, timezone
+from io import BytesIO
+from operator import attrgetter
 from typing import Any
 
 from django_belay._platform import channels
+from django_belay.contract.job import Job, Lease
+from django_belay.contract.outcome import Succeeded
 from django_belay.engine.ipc import READ_BYTES, frame, split_frames
+from django_belay.storage.base import Ack
+
+
+def _by_position(cls: type[Any]) -> Callable[[Any], Any]:
+    get_values = attrgetter(*(field.name for field in fields(cls)))
+    return lambda record: (cls, get_values(record))
+
+
+def _get_utc() -> timezone:
+    return UTC
+
+
+class _Pickler(pickle.Pickler):
+    """Has short forms for what every job sends. By default, pickle inspects these classes for each message."""
+
+    dispatch_table = {
+        Job: _by_position(Job),
+        Lease: _by_position(Lease),
+        Ack: _by_position(Ack),
+        Succeeded: lambda outcome: (Succeeded, (outcome.result,)),
+        timezone: lambda zone: (_get_utc, ()) if zone is UTC else zone.__reduce__(),
+    }
 
 
 class Pipe:
@@ -27,7 +56,9 @@ class Pipe:
         self._messages: deque[bytearray] = deque()
 
     def send(self, message: object) -> None:
-        self._socket.sendall(frame(pickle.dumps(message)))
+        data = BytesIO()
+        _Pickler(data).dump(message)  # A signal handler may send too, so a pickler cannot be reused.
+        self._socket.sendall(frame(data.getvalue()))
 
     def wait(self) -> bool:
         """Return whether a message has arrived within ``wait_s``, if that is set. Raise ``EOFError`` at the end."""

@@ -3,16 +3,20 @@
 import socket
 import threading
 from contextlib import closing
+from datetime import timedelta, timezone
 from types import SimpleNamespace
 
 import pytest
 
+from django_belay.contract.job import Lease, NewJob
+from django_belay.contract.outcome import Continued, Succeeded
 from django_belay.engine.isolated.forwarded_calls import Response, WorkerLink
 from django_belay.engine.isolated.job_control import JobControl
 from django_belay.engine.isolated.pipe import Pipe
 from django_belay.engine.isolation import RevocationNotice
 from django_belay.engine.run import Run
 from django_belay.exceptions import JobNotFound
+from django_belay.storage.base import Ack
 from tests.unit.engine.test_run import NOW, make_definition, make_job
 
 
@@ -25,6 +29,16 @@ def pipes():
 
 def make_run():
     return Run(make_job(), make_definition(lambda: None), claimed_at=NOW)
+
+
+def test_records_and_time_zones_arrive_unchanged(pipes):
+    worker, process = pipes
+    lease = Lease(1, 2, "node", "flow", 3)
+    acks = [Ack(lease, Succeeded(b"1")), Ack(lease, Continued(b"2"), (NewJob(kind="next"),))]
+    times = [NOW, NOW.astimezone(timezone(timedelta(hours=2), "EET"))]
+    message = [make_job(), acks, times]
+    worker.send(message)
+    assert repr(process.receive()) == repr(message)
 
 
 def test_calls_are_forwarded_until_the_run_ends(pipes):
