@@ -104,7 +104,8 @@ class JobHandle(Generic[R_co]):
     @classmethod
     def of_insertion(cls, insertion: Insertion, index: int = 0) -> JobHandle:
         """Return a handle for one row of an insert that may be deferred until commit."""
-        handle = cls.of_inserted(insertion.results[index])
+        result = insertion.results[index]
+        handle = cls(result.job_id, state=result.state, duplicate=result.duplicate)
         if insertion.deferred is not None:
             handle._insertion, handle._index = insertion, index
         return handle

@@ -61,6 +61,7 @@ class JobFunction(Generic[P, R_co]):
         self.definition = definition
         self.options = options if options is not None else definition.options
         functools.update_wrapper(self, definition.function)
+        self._last_builder: JobBuilder | None = None
 
     @property
     def kind(self) -> str:
@@ -207,7 +208,11 @@ class JobFunction(Generic[P, R_co]):
         return await sync_to_async(self.enqueue_on_commit)(*args, **kwargs)
 
     def _builder(self, now: datetime) -> JobBuilder:
-        return JobBuilder(self.definition, self.options, now)
+        builder = self._last_builder
+        if builder is None or not builder.is_current(self.definition, self.options):
+            builder = JobBuilder(self.definition, self.options, now)
+            self._last_builder = builder if builder.is_current(self.definition, self.options) else None
+        return builder
 
 
 class _TakesContext(Protocol[P, R_co]):

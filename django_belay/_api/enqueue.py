@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -35,15 +36,14 @@ from django_belay.storage.base.writes import Enqueue
 
 #: Part of the unique keys of stored jobs, so it must not change.
 _KEY_SALT = "django_belay._api.replayed_enqueues"
+_is_duplicate = attrgetter("duplicate")
 
 
 def make_row_builder(
     kind: str, options: JobOptions, *, now: datetime, decode: Decode | None = None
 ) -> RowBuilder:
     """Return a row builder that applies the project's settings."""
-    return RowBuilder(
-        kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
-    )
+    return RowBuilder(kind, options, conf.get(), conf.meta_sources(), now, decode)
 
 
 def qualify_address(address: int | str) -> int | str:
@@ -90,9 +90,14 @@ class JobBuilder:
     """Builds rows for a registered job function from Python arguments."""
 
     def __init__(self, definition: JobDefinition, options: JobOptions, now: datetime) -> None:
-        self._codec = definition.codec
+        self._definition, self._options, self._codec = definition, options, definition.codec
         self._limits = conf.get()
-        self._rows = make_row_builder(definition.kind, options, now=now, decode=definition.codec.decode)
+        self._rows = make_row_builder(definition.kind, options, now=now, decode=self._codec.decode)
+
+    def is_current(self, definition: JobDefinition, options: JobOptions) -> bool:
+        """Return whether a new builder would make the same rows, so that a later call can use this one."""
+        is_same = definition is self._definition and options is self._options and conf.get() is self._limits
+        return is_same and self._rows.is_constant
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str = "input") -> NewJob:
         """Validate the arguments and return the row to insert. ``path`` prefixes error messages."""
@@ -115,10 +120,10 @@ def insert_many(
 
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
     """
-    insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     caller = find_running_job()
     if caller is None or not jobs:
-        return insert(jobs)
+        return insert_rows(jobs, now, **options)
+    insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     call = caller.begin_enqueue(jobs, jobs[0].workflow_id if is_random_id else None)
     if call is None:
         return insert(jobs)
@@ -208,7 +213,7 @@ def insert_rows(
     client, jobs = storage_for_client(), keep_former_keys(jobs, find_held_keys)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
-        if any(result.duplicate for result in inserted):
+        if any(map(_is_duplicate, inserted)):
             warn = partial(warn_about_shared_keys, jobs=jobs, inserted=inserted)
             with suppress(Unavailable):  # A warning is not worth waiting for the journal owner.
                 client.outbox.call_owner(warn) if client.outbox else warn(client.storage)

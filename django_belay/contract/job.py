@@ -17,7 +17,7 @@ MICROS_PER_DOLLAR = 1_000_000
 
 
 # Not frozen, which would double the time to build the rows of a bulk insert.
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)  # Not keyword-only, which would slow down every enqueue.
 class NewJob:
     """A job to insert (§5.1). The storage backend assigns its ID and timestamps.
 

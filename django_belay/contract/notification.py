@@ -71,14 +71,12 @@ class PokePolicy:
 
     def due(self, queues: Iterable[str], *, now: datetime) -> list[str]:
         """Return the queues to notify now, sorted, and record them as notified."""
-        return [queue for queue in sorted(set(queues)) if self._is_due(queue, now)]
-
-    def _is_due(self, queue: str, now: datetime) -> bool:
-        mode = self.by_queue.get(queue, self.mode)
-        if mode != "auto":
-            return mode == "always"
-        last = self._poked_at.get(queue)
-        if last is not None and timedelta(0) <= now - last < self.interval:
-            return False
-        self._poked_at[queue] = now
-        return True
+        due = []
+        for queue in sorted(set(queues)):
+            mode, last = self.by_queue.get(queue, self.mode), self._poked_at.get(queue)
+            if mode == "auto" and (last is None or not last <= now < last + self.interval):
+                self._poked_at[queue] = now
+                due.append(queue)
+            elif mode == "always":
+                due.append(queue)
+        return due

@@ -41,7 +41,7 @@ after_insert_hooks: list[Callable[[], object]] = []
 InsertCallback: TypeAlias = Callable[[Sequence[Inserted]], object]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Read-only, but frozen=True would slow down every enqueue.
 class Insertion:
     """The results of an insert, in the same order as the jobs.
 

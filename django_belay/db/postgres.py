@@ -133,14 +133,13 @@ class DjangoSession(CallersTransaction, Transaction):
         _open(connection)
         if has_execute_wrappers(connection):  # checked last: a connection_created receiver may install one
             return False
-        return self._prepare == "always" or not self._is_pooled(connection.connection)
-
-    def _is_pooled(self, raw: psycopg.Connection[Any]) -> bool:
-        """Return whether the connection goes through a pooler. The result is cached per connection."""
+        if self._prepare == "always":
+            return True
+        raw = connection.connection
         pooled = self._pooled.get(raw)
         if pooled is None:
             pooled = self._pooled[raw] = is_pooled(raw)
-        return pooled
+        return not pooled
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
         if self.is_joined() or not self._can_pipeline():
@@ -251,7 +250,7 @@ def _open(connection: BaseDatabaseWrapper) -> None:
 def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | None) -> Rows:
     """Run a statement on the connection's previous cursor, which has already looked up its type adapters."""
     raw = connection.connection
-    cursor = vars(connection).pop("_belay_cursor", None)
+    cursor = connection.__dict__.pop("_belay_cursor", None)
     if cursor is None or cursor.cursor.connection is not raw:
         cursor = _binding_cursor(connection)
     threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(name)
@@ -263,21 +262,21 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
     rows = _fetch(cursor.cursor)
     _count_inserts(connection, name, rows)
     if len(rows) == 1:  # A cursor keeps its last result in memory, so reuse it only after a small one.
-        vars(connection)["_belay_cursor"] = cursor
+        connection.__dict__["_belay_cursor"] = cursor
     return rows
 
 
 def _count_inserts(connection: BaseDatabaseWrapper, name: str, rows: Rows) -> None:
     if _is_insert(name):  # A statement that inserts many rows returns one for each.
-        state = vars(connection)
+        state = connection.__dict__
         state["_belay_inserts"] = state.get("_belay_inserts", 0) + (len(rows) or 1)
 
 
 def _discard_old_plans(connection: BaseDatabaseWrapper, cursor: Any) -> None:
     """Make the server plan for the tables' current sizes, if that is due. No setting changes."""
-    if vars(connection).get("_belay_inserts", 0) >= REPLAN_AFTER:
+    if connection.__dict__.get("_belay_inserts", 0) >= REPLAN_AFTER:
         cursor.execute("DISCARD PLANS")
-        vars(connection)["_belay_inserts"] = 0
+        connection.__dict__["_belay_inserts"] = 0
 
 
 @cache

@@ -62,11 +62,14 @@ def list_versions(key: str) -> list[str]:
 
 def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
     """Return rows to insert, in which a call keeps its former key for as long as a job holds that key."""
-    keys = (key for job in jobs for key in (job.unique_key, job.meta.get(SERIAL_KEY)))
-    moved = [key for key in keys if isinstance(key, MovedKey)]
-    if not moved:
+    former_keys: list[str] = []
+    for job in jobs:
+        for key in (job.unique_key, job.meta.get(SERIAL_KEY)):
+            if isinstance(key, MovedKey):
+                former_keys += key.former
+    if not former_keys:
         return jobs
-    held = set(find_held([former for key in moved for former in key.former]))
+    held = set(find_held(former_keys))
 
     def choose(key: Any) -> Any:
         if not isinstance(key, MovedKey):

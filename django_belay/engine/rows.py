@@ -82,41 +82,42 @@ class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
     See ``CallKeys`` for ``decode``.
+
+    Attributes:
+        is_constant: Whether the rows depend only on the kind, the options, the settings and their input.
     """
 
     def __init__(
         self,
         kind: str,
         options: JobOptions,
-        *,
         limits: BaseSettings,
-        meta_sources: Iterable[MetaSource],
+        meta_sources: Sequence[MetaSource],
         now: datetime,
-        registry: Registry = registry,
         decode: Decode | None = None,
+        registry: Registry = registry,
     ) -> None:
         self._limits = limits
         self._options = options
         self._now = now
 
-        given_meta: Mapping[str, JSON] = {}
-        if options.meta:
-            given_meta = normalize_json(dict(options.meta), JsonRules.envelope())  # Resolves lazy strings.
-        meta = copy_meta({**collect_meta(meta_sources), **given_meta})
+        meta = collect_meta(meta_sources)
+        if options.meta:  # This resolves lazy strings.
+            meta = {**meta, **normalize_json(dict(options.meta), JsonRules.envelope())}
+        if meta:
+            meta = copy_meta(meta)
         budget = options.budget
         if budget and budget.include_children:
             meta[SHARED_KEY] = True
+        self._kind, self._meta = kind, meta
         self._shared: dict[str, Any] = {
-            "kind": kind,
-            "queue": options.queue,
-            "meta": meta,
             "priority": options.priority,
             "max_attempts": options.max_attempts or limits.max_attempts,
-            "ready_at": _ready_at(options.run_after, now),
-            "budget_usd_micros": budget.usd_micros if budget else None,
-            "budget_tokens": budget.tokens if budget else None,
         }
-        self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
+        if options.run_after is not None:
+            self._shared["ready_at"] = _ready_at(options.run_after, now)
+        if budget:
+            self._shared.update(budget_usd_micros=budget.usd_micros, budget_tokens=budget.tokens)
 
         # If the queue is partitioned by an argument, claims read it from the stored input (§6). It must then be
         # added to an input that is encrypted or that omits a default.
@@ -125,6 +126,9 @@ class RowBuilder:
         has_key = options.unique or options.debounce or options.serial or options.partition_key
         changes_input = options.encrypted or self._input_partition
         self._is_plain = not has_key and not changes_input
+        self.is_constant = self._is_plain and not (meta_sources or options.meta) and options.run_after is None
+        if not self._is_plain:
+            self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
         """Build a row from a validated input and its JSON encoding. ``fields`` sets additional columns.
@@ -137,14 +141,14 @@ class RowBuilder:
             limit = self._limits.max_input_bytes
             raise PayloadTooLarge(path, size=len(data), limit=limit, setting=INPUT_SETTING)
         if self._is_plain:
-            return NewJob(input=value, **self._shared, **fields)
+            return NewJob(self._kind, self._options.queue, value, self._meta, **self._shared, **fields)
 
         options = self._options
         stored = encrypt(data, self._limits.encryption_keys) if options.encrypted else value
         if self._input_partition:
             stored = self._keys.add_partition(self._input_partition, value, stored)
-        partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
-        job = NewJob(input=stored, partition_key=partition_key, **self._shared, **fields)
+        job = NewJob(self._kind, options.queue, stored, self._meta, **self._shared, **fields)
+        job.partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
         if options.unique:
             job = self._make_unique(job, options.unique, value)
         if options.debounce:
@@ -283,9 +287,7 @@ def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition
     raise TypeError(f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}.")
 
 
-def _ready_at(run_after: datetime | timedelta | None, now: datetime) -> datetime | None:
-    if run_after is None:
-        return None
+def _ready_at(run_after: datetime | timedelta, now: datetime) -> datetime:
     try:
         return now + run_after if isinstance(run_after, timedelta) else run_after.astimezone(UTC)
     except OverflowError:

@@ -234,7 +234,7 @@ class InputCodec:
                 f"{self._describe()}",
                 path=path,
             )
-        bound = dict(zip(self._positional, args, strict=False))
+        bound = dict(zip(self._positional, args))  # noqa: B905 - the keyword doubles the cost
         if not kwargs:
             return bound
         duplicates = bound.keys() & kwargs.keys()

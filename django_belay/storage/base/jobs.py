@@ -12,7 +12,7 @@ from django_belay.contract.state import State
 from django_belay.storage.base.marks import local, read, write
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(slots=True, unsafe_hash=True)  # Read-only, but frozen=True would slow down every enqueue.
 class Inserted:
     """The result of inserting one job.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
 from django_belay.contract.actions import Action, Cancel, Reschedule, Retry
@@ -30,6 +31,7 @@ from django_belay.storage.base.continuations import find_job, get_latest, resolv
 from django_belay.storage.base.sleeps import reject_sleeping
 
 T = TypeVar("T")
+_get_key = attrgetter("unique_key")
 
 
 class BaseWrite(Generic[T]):
@@ -46,7 +48,7 @@ class BaseWrite(Generic[T]):
         return False
 
 
-@dataclass(frozen=True)
+@dataclass  # Read-only, but frozen=True would slow down every enqueue.
 class Enqueue(BaseWrite[list[Inserted]]):
     """Insert jobs. Only the journal uses ``run()``, which needs their ``ids``.
 
@@ -72,7 +74,7 @@ class Enqueue(BaseWrite[list[Inserted]]):
 
     @property
     def is_debounced(self) -> bool:
-        return any(is_next(job.unique_key) for job in self.jobs)
+        return any(map(is_next, map(_get_key, self.jobs)))
 
     def list_results(self, *, duplicate: bool | None) -> list[Inserted]:
         """Return the results for the case that every job is inserted as it is."""

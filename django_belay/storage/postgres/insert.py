@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from operator import attrgetter
@@ -36,8 +36,9 @@ _SHARED = (
     "kind", "queue", "priority", "max_attempts", "partition_key", "ready_at", "budget_usd_micros",
     "budget_tokens",
 )  # fmt: skip
-_get_shared = attrgetter(*_SHARED)
+_get_input = attrgetter("input")
 _get_rest = attrgetter("state", *(name for name in _OPTIONAL if name not in _SHARED))
+_get_columns = attrgetter("state", *dict.fromkeys(_SHARED + _OPTIONAL))
 _DEFAULTS = _get_rest(NewJob(kind=""))
 # The insert_unique statement also takes a unique key.
 _UNIQUE = (*_SHARED, "unique_key", "unique_mode")
@@ -56,21 +57,23 @@ class InsertMixin(PinMixin, LineMixin):
         if not jobs:
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
-        if len(jobs) == 1 and _is_plain_unique(jobs[0]):
-            return _insert_unique(self.session.run, jobs[0], pokes=pokes, now=now)
-        parent = self._find_pin([jobs[0].parent_id])
-        insert = _insert_uniform if _are_uniform(jobs) else partial(insert_rows, parent=parent)
+        insert: Callable[..., list[Inserted]]
         # Jobs without a key take one statement, and a spawn completes a partial insert when it is repeated (§8.4).
-        needs_transaction = insert is not _insert_uniform and any(
-            _get_key(job) is not None and job.parent_id is None for job in jobs
-        )
+        if _are_uniform(jobs):
+            insert, needs_transaction = _insert_uniform, False
+        elif len(jobs) == 1 and _is_plain_unique(jobs[0]):
+            return _insert_unique(self.session.run, jobs[0], pokes=pokes, now=now)
+        else:
+            insert = partial(insert_rows, parent=self._find_pin([jobs[0].parent_id]))
+            needs_transaction = any(_get_key(job) is not None and job.parent_id is None for job in jobs)
         if len(jobs) == 1 or not (needs_transaction or self.session.is_joined()):
             inserted = insert(self.session.run, jobs, pokes=pokes, now=now)
         else:
             inserted = atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
-        # The caller merges debounced calls, because it needs to know which jobs took them.
-        serial = (job for job in jobs if job.state == "held" and not is_next(job.unique_key))
-        self._advance_after_commit(list_lines(serial), now)
+        if insert is not _insert_uniform:
+            # The caller merges debounced calls, because it needs to know which jobs took them.
+            serial = (job for job in jobs if job.state == "held" and not is_next(job.unique_key))
+            self._advance_after_commit(list_lines(serial), now)
         return inserted
 
     def insert_workflow(self, jobs: Sequence[NewJob], workflow_id: str, *, now: datetime) -> list[Inserted]:
@@ -100,32 +103,47 @@ def insert_follow_ups(
 
 def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetime) -> list[str]:
     """Return the queues to notify about these jobs, except those whose notifications are throttled."""
-    queues = {
-        job.queue for job in jobs if job.state == "ready" and (job.ready_at is None or job.ready_at <= now)
-    }
+    queues = set()
+    for job in jobs:
+        if job.state == "ready" and (job.ready_at is None or job.ready_at <= now):
+            queues.add(job.queue)
     return poke.due(queues, now=now)
 
 
 def _are_uniform(jobs: Sequence[NewJob]) -> bool:
     """Return whether the jobs differ only in their input and have no key, workflow or parent."""
-    shared, meta = _get_shared(jobs[0]), jobs[0].meta  # Equal metadata may differ as JSON: 1 == True.
-    return all(
-        job.meta is meta and _get_shared(job) == shared and _get_rest(job) == _DEFAULTS for job in jobs
-    )
+    first = jobs[0]
+    if _get_rest(first) != _DEFAULTS:
+        return False
+    if len(jobs) == 1:
+        return True
+    columns = _get_columns(first)  # Equal metadata may differ as JSON: 1 == True.
+    return all(job.meta is first.meta and _get_columns(job) == columns for job in jobs)
+
+
+def _build_shared_params(job: NewJob, pokes: Sequence[str], now: datetime) -> dict[str, Any]:
+    return {
+        "kind": job.kind,
+        "queue": job.queue,
+        "meta": json_text(job.meta) if job.meta else "{}",
+        "priority": job.priority,
+        "max_attempts": job.max_attempts,
+        "partition_key": job.partition_key,
+        "ready_at": job.ready_at,
+        "budget_usd_micros": job.budget_usd_micros,
+        "budget_tokens": job.budget_tokens,
+        "poke": notify.build_payloads(pokes).get(job.queue) if pokes else None,
+        "now": now,
+    }
 
 
 def _insert_uniform(
     run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime
 ) -> list[Inserted]:
-    params = dict(
-        zip(_SHARED, _get_shared(jobs[0]), strict=True),
-        meta=json_text(jobs[0].meta),
-        inputs=json_text([job.input for job in jobs]),
-        poke=notify.build_payloads(pokes).get(jobs[0].queue) if pokes else None,
-        now=now,
-    )
+    params = _build_shared_params(jobs[0], pokes, now)
+    params["inputs"] = json_text(list(map(_get_input, jobs)))
     rows = _run_insert(run, "insert_uniform", params)
-    return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(rows)]
+    return [Inserted(job_id, "ready") for job_id, _ in sorted(rows)]
 
 
 def _is_plain_unique(job: NewJob) -> bool:
@@ -134,12 +152,8 @@ def _is_plain_unique(job: NewJob) -> bool:
 
 
 def _insert_unique(run: Run, job: NewJob, *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
-    params = {name: getattr(job, name) for name in _UNIQUE} | {
-        "meta": json_text(job.meta),
-        "input": json_text(job.input),
-        "poke": notify.build_payloads(pokes).get(job.queue),
-        "now": now,
-    }
+    params = _build_shared_params(job, pokes, now)
+    params.update(input=json_text(job.input), unique_key=job.unique_key, unique_mode=job.unique_mode)
     if not (rows := run("insert_unique", params)):
         return insert_rows(run, [job], pokes=pokes, now=now)
     return [Inserted(job_id=job_id, state=state, duplicate=duplicate) for job_id, state, duplicate in rows]

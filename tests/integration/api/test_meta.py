@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -87,3 +89,33 @@ def test_meta_function_must_return_dictionary() -> None:
         pytest.raises(InvalidInput, match=r"nothing.*must return a dictionary, got NoneType"),
     ):
         jobs.echo.enqueue(1)
+
+
+def test_later_enqueue_follows_settings_context_options_and_time() -> None:
+    """A job function keeps its row builder between calls only while that would make the same rows."""
+
+    def enqueue(function: Any = jobs.echo) -> Any:
+        return client.get_row(function.enqueue(1).id)
+
+    function = jobs.echo.using(priority=1)
+    assert (enqueue(function).meta, enqueue(function).priority) == ({}, 1)
+    function.options = jobs.echo.using(priority=2).options
+    assert enqueue(function).priority == 2
+
+    default = enqueue().max_attempts
+    with override_belay(MAX_ATTEMPTS=default + 1):
+        assert enqueue().max_attempts == default + 1
+    assert enqueue().max_attempts == default
+
+    with override_belay(META=[f"{__name__}.tenant"]):
+        assert enqueue().meta == {"tenant": "public"}
+        token = TENANT.set("acme")
+        try:
+            assert enqueue().meta == {"tenant": "acme"}
+        finally:
+            TENANT.reset(token)
+
+    delayed = jobs.echo.using(run_after=timedelta(hours=1))
+    first = enqueue(delayed)
+    time.sleep(0.002)  # The journal stores milliseconds.
+    assert enqueue(delayed).ready_at > first.ready_at
