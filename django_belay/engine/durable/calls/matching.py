@@ -423,7 +423,7 @@ class Calls:
 
     def drop_deferred(self, parent: str) -> None:
         """Discard the deferred records inside a step whose function has ended."""
-        for record in list(self._deferred):
+        for record in self._deferred.copy():
             if parent in record.sequence.parents:
                 self._deferred.pop(record, None)
 
@@ -468,6 +468,8 @@ class Calls:
 
     def record_started(self, sequence: CallSequence) -> None:
         """Record the unfinished calls around a sequence, so that a different call cannot reuse their records."""
+        if sequence is self.root:
+            return
         for outer in reversed(list(sequence.chain())):
             if outer.header and not self.steps.find(STARTED + outer.path):
                 self.steps.record(STARTED + outer.path, outer.header.wrap(None))

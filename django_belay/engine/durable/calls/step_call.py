@@ -167,7 +167,7 @@ class StepCall:
         if definition.ignored:
             holders = objects | select_instances(attempt, map(values.get, sorted(definition.ignored)))
         self._instances = find_new_instances(attempt, name, holders) if holders else None
-        hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
+        hashes = {key: one.hashes for key, one in objects.items() if one.hashes} if objects else {}
         # The first header is that of the result. The second is for the records that lie inside the call.
         self._header = Header(
             parents=outer.parents, call=name, position=position, arguments=arguments, hashes=hashes
@@ -268,7 +268,8 @@ class StepCall:
         try:
             with self._attempt.in_step(sequence, self._invocation):
                 self._attempt.admit(self._definition.function)
-                argument_checks.check_before_running(self._attempt, self._name, self._objects)
+                if self._objects:
+                    argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:
                     self._throttle.wait()
                 if self._definition.undo:
@@ -343,7 +344,8 @@ class StepCall:
         try:
             with self._attempt.in_step(sequence, self._invocation):
                 await self._attempt.admit_async(self._definition.function)
-                argument_checks.check_before_running(self._attempt, self._name, self._objects)
+                if self._objects:
+                    argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 if self._throttle:
                     await self._throttle.wait_async()
                 if self._definition.undo:

@@ -28,6 +28,8 @@ class Unawaited(dict[Coroutine[Any, Any, Any], tuple[str, object]]):
 
     def check(self, prefix: str = "") -> None:
         """Raise ``ConfigurationError`` for a call that has not started, unless its task was cancelled."""
+        if not self:
+            return
         for coroutine, (name, caller) in list(self.items()):
             is_cancelled = isinstance(caller, asyncio.Task) and caller.cancelling()
             if (

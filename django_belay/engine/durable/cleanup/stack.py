@@ -53,9 +53,12 @@ def _list_task_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
         yield caller
 
 
-def list_own_frames() -> Iterator[FrameType]:
-    """Yield the job's Python frames in this thread, innermost first."""
+def list_own_frames() -> list[FrameType]:
+    """Return the job's Python frames in this thread, innermost first."""
+    frames = []
     caller = currentframe()
+    caller = caller and caller.f_back  # This function's own frame would form a cycle with the list.
     while caller is not None and caller.f_globals.get("__name__") not in _JOB_CALLERS:
-        yield caller
+        frames.append(caller)
         caller = caller.f_back
+    return frames

@@ -110,6 +110,8 @@ class History:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
+        #: The number of records that earlier runs made.
+        self.loaded = len(self._loaded)
         # Some records are not stored when the job observes them, such as a failure or a step in a transaction.
         if self.place_markers:
             self._sort({step: (marker, 1) for step, marker in self.place_markers.items()})
@@ -187,11 +189,6 @@ class History:
     def is_replayed(self) -> bool:
         """Whether the run's concurrent tasks have moved past all records of earlier runs."""
         return self.position >= len(self._loaded)
-
-    @property
-    def loaded(self) -> int:
-        """The number of records that earlier runs made."""
-        return len(self._loaded)
 
     def is_loaded(self, name: str) -> bool:
         """Return whether an earlier run made a record."""

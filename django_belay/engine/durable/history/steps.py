@@ -158,7 +158,7 @@ class Steps(StepCosts):
                 self._record_cost(spec.name, price)
                 raise
             self.blocks.add(spec.name, self)
-            changed = [one for one in transactions if self._has_changed(one, spec.name)]
+            changed = transactions and [one for one in transactions if self._has_changed(one, spec.name)]
             if changed:
                 self._record_with(changed, step, spec.header)
                 return decoded
