@@ -62,6 +62,7 @@ WORKLOADS = {
     "enqueue": _repeat(BELAY, "repeat_enqueue"),
     "orm": _drain(BELAY, "orm", jobs=100),
     "step": _drain(BELAY, "steps", warm_up=60, jobs=40),
+    "keyed-step": _drain(BELAY, "keyed_steps", warm_up=60, jobs=40),
     "task": _drain(BRIDGE, "orm", warm_up=120, jobs=160, **_PREFORK),
     "delay": _repeat(BRIDGE, "repeat_enqueue"),
     "pgqueuer-noop": _drain(ASYNCPG, "noop"),

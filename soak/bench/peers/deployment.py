@@ -59,7 +59,7 @@ class Case:
 
     @property
     def ticks_per_job(self) -> int:
-        return probe.STEPS if self.job == "steps" else 1
+        return probe.STEPS if self.job in ("steps", "keyed_steps") else 1
 
     @property
     def template(self) -> tuple[str, str, int]:

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management import call_command
 from django.db import transaction
 
-from django_belay import JobContext, Workflow, job, step
+from django_belay import JobContext, Workflow, current_step, job, step
 from soak.bench.peers.drivers import models, probe
 
 
@@ -37,6 +37,18 @@ def one_step() -> None:
 def steps() -> None:
     for _ in range(probe.STEPS):
         one_step()
+
+
+@step
+def keyed_step() -> None:
+    _ = current_step().idempotency_key
+    probe.tick()
+
+
+@job
+def keyed_steps() -> None:
+    for _ in range(probe.STEPS):
+        keyed_step()
 
 
 @job
@@ -95,7 +107,7 @@ def _inputs(name: str, count: int) -> tuple[Any, list[dict[str, int]]]:
         return for_tenant, [{"tenant": number % probe.TENANTS} for number in range(count)]
     if name == "orm":
         return orm, [{"number": number} for number in range(count)]
-    jobs = {"noop": noop, "wait": wait, "steps": steps}
+    jobs = {"noop": noop, "wait": wait, "steps": steps, "keyed_steps": keyed_steps}
     return jobs[name], [{}] * count
 
 
