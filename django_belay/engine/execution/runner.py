@@ -109,9 +109,11 @@ class Runner:
         extension = definition.extension
         if extension and not job.cancel_requested:
             try:
-                definition = replace(definition, options=extension.on_claim(definition, job, claimed_at))
+                options = extension.on_claim(definition, job, claimed_at)
             except Snooze as snooze:
                 return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=snooze.until))
+            if options is not definition.options:
+                definition = replace(definition, options=options)
         stored_at = _truncate(claimed_at, self._services.storage.capabilities.resolution)
         run = _run_type(definition)(job, definition, claimed_at=stored_at)
         if self._services.options.wait_in_place_s and definition.options.wait_in_place is None:
@@ -152,10 +154,11 @@ class Runner:
             attempt = Attempt(run, self._services)
             return self.start_or_park(attempt) or self._run_and_finish(attempt)
 
-    def open_log(self, run: Run) -> None:
+    def open_log(self, run: Run, *, runs_here: bool = True) -> None:
         """Start to keep the messages that a run logs, if ``JOB_LOGS`` applies to it."""
         if self._create_log and may_keep_log(run):
-            log_capture.install()
+            if runs_here:  # Otherwise the job's own process captures its messages.
+                log_capture.install()
             run.log = self._create_log(run)
 
     def perform(self, attempt: Attempt) -> Any:

@@ -216,7 +216,7 @@ class IsolatedExecutor:
 
     def _run_in_process(self, run: IsolatedRun, process: _JobProcess) -> list[Ack]:
         is_reusable = False
-        self._runner.open_log(run)
+        self._runner.open_log(run, runs_here=False)
         try:
             process.assign(run, self._prefetch_steps(run))
             if (timeout_s := run.definition.options.timeout) is not None:
