@@ -108,7 +108,7 @@ class Services:
             object.__setattr__(self, "queues", QueueTable(self.options))
 
     def with_storage(self, storage: Storage) -> Services:
-        """Return a copy with another storage. Attempts need one, and ``replace()`` takes three times as long."""
+        """Return a copy with another storage, which is the first field. This is faster than ``replace()``."""
         return Services(storage, *_get_rest(self))
 
 

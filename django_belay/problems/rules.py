@@ -472,8 +472,8 @@ def _describe_dead_rows(stats: dict[str, Any]) -> str:
         )
         return text % {"count": count}
     text = _(
-        "The belay_jobs table has %(count)s dead rows, which slow down claims. Those that are newer than the oldest "
-        "snapshot cannot be removed. Its holder is %(holder)s."
+        "The belay_jobs table has %(count)s dead rows, which slow down claims. Vacuum cannot remove those that are "
+        "newer than the oldest snapshot. Its holder is %(holder)s. If vacuum leaves too many, release the snapshot."
     )
     return f"{text % {'count': count, 'holder': describe_snapshot(stats)}} {describe_release(stats)}"
 

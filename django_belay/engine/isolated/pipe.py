@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 import pickle
 import socket
 from collections import deque
@@ -32,6 +33,7 @@ class _Pickler(pickle.Pickler):
     """Has short forms for what every job sends. By default, pickle inspects these classes for each message."""
 
     dispatch_table = {
+        **copyreg.dispatch_table,
         Job: _by_position(Job),
         Lease: _by_position(Lease),
         Ack: _by_position(Ack),

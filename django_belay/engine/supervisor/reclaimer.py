@@ -1,7 +1,7 @@
 """Reclaim the jobs whose leases have expired (§6).
 
-After an outage or a stall, live workers get half a lease's duration to renew first. Only the calls of the reclaimer
-and the renewer count as evidence of either, so no other sweep can postpone a reclaim.
+After an outage or a stall, live workers get half a lease's duration to renew first. Only the calls of the reclaimer's
+own loop count as evidence of either, so no other sweep can postpone a reclaim.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class Sweeper:
         Args:
             complete: Examine every waiting job, instead of taking a turn in the periodic sweeps.
         """
-        if self._must_make_way() or (now := self._clock_check.read()) is None:
+        if self._is_waiting_for_reclaimer() or (now := self._clock_check.read()) is None:
             return 0
         tasks: dict[str, Callable[[], int]] = {"repair missed wake-ups": partial(self._repair, now, complete)}
         if time.monotonic() >= self._prune_at:
@@ -79,7 +79,7 @@ class Sweeper:
 
         Call this between sweeps until it returns zero.
         """
-        if self._must_make_way():
+        if self._is_waiting_for_reclaimer():
             return 0
         with self._timed():
             return self.pruner.prune()
@@ -109,7 +109,7 @@ class Sweeper:
             if time.monotonic() - started > self._options.renew_interval_s:
                 self._slow_until = time.monotonic()
 
-    def _must_make_way(self) -> bool:
+    def _is_waiting_for_reclaimer(self) -> bool:
         """Return whether the reclaimer has yet to run after a slow sweep, which may have held the only connection."""
         return self.reclaimer.tried_at < self._slow_until
 

@@ -16,11 +16,11 @@ from django_belay.exceptions import Contended
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import LEAD, QUEUE_END, get_queue_prefix
 
-#: How often a worker looks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
+#: How often a worker checks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
 INTERVAL_S: Final = 0.25
-#: How often it reads every line. In between, it asks only for those that have become due since it last looked.
+#: How often it reads every line. In between, it reads only those that have become due since its last read.
 FULL_INTERVAL_S: Final = 60.0
-#: Those looks overlap by this much, for slow commits and clocks that disagree.
+#: Those reads overlap by this much, for slow commits and clocks that disagree.
 OVERLAP: Final = timedelta(seconds=5)
 
 

@@ -35,7 +35,7 @@ class PinMixin(StoreMixin):
     _pins: Mapping[int, datetime] = MappingProxyType({})
 
     def pinned_to(self, jobs: Iterable[Job]) -> Self:
-        view = object.__new__(type(self))  # copy() would take five times as long.
+        view = object.__new__(type(self))  # This is faster than copy().
         view.__dict__ = self.__dict__.copy()
         # A timestamp that was clamped when it was loaded would never match its row.
         view._pins = {job.id: job.inserted_at for job in jobs if EARLIEST < job.inserted_at < LATEST}

@@ -277,7 +277,7 @@ class PoolSession:
 
 
 class _Loan:
-    """A context manager that lends a connection. It costs a third as much as one made from a generator."""
+    """A context manager that lends a connection. It is a class because a generator is slower."""
 
     __slots__ = ("_connection", "_session")
 

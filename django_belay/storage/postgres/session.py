@@ -167,7 +167,7 @@ def _translate(error: psycopg.Error) -> Exception:
     if isinstance(error, pg.DeadlockDetected | pg.SerializationFailure | pg.LockNotAvailable):
         return Contended(f"The operation conflicted with another transaction: {text}")
     if isinstance(error, pg.QueryCanceled):
-        return StatementTimeout(f"A statement took too long or was cancelled: {text}")
+        return StatementTimeout(f"PostgreSQL cancelled a statement: {text}")
     if isinstance(error, pg.UndefinedTable):
         return SchemaMissing(
             f"A table is missing: {text}. Run 'manage.py belay_migrate' (or 'migrate') on this database."

@@ -302,6 +302,7 @@ def test_dead_rows_name_the_holder_of_the_oldest_snapshot(postgres_server, monke
     assert f"Its holder is {holder}" in out.getvalue()
     assert f"oldest snapshot: {holder}" in out.getvalue()
     assert "VACUUM" not in out.getvalue()
+    assert "If vacuum leaves too many, release the snapshot. Wait for its transaction" in out.getvalue()
 
 
 def test_stats_command_reports_the_same_problems():

@@ -1,5 +1,6 @@
 """The messages between a worker process and the process of an isolated job."""
 
+import re
 import socket
 import threading
 from contextlib import closing
@@ -36,7 +37,7 @@ def test_records_and_time_zones_arrive_unchanged(pipes):
     lease = Lease(1, 2, "node", "flow", 3)
     acks = [Ack(lease, Succeeded(b"1")), Ack(lease, Continued(b"2"), (NewJob(kind="next"),))]
     times = [NOW, NOW.astimezone(timezone(timedelta(hours=2), "EET"))]
-    message = [make_job(), acks, times]
+    message = [make_job(), acks, times, re.compile("registered with copyreg")]
     worker.send(message)
     assert repr(process.receive()) == repr(message)
 

@@ -142,9 +142,10 @@ def is_in_job_thread(task: asyncio.Task[Any]) -> bool:
 def find_owners(sequence: CallSequence) -> list[asyncio.Task[Any]]:
     """Return the calling task, or the task that called this thread, followed by the tasks around it."""
     owners = {get_caller(): None}
-    for one in (_task_sequence.get(), sequence):
-        while one is not None:
-            owners[one.owner], one = None, one.outer
+    for outer in (_task_sequence.get(), sequence):
+        while outer is not None:
+            owners[outer.owner] = None
+            outer = outer.outer
     return [owner for owner in owners if isinstance(owner, asyncio.Task)]
 
 

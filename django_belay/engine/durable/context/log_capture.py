@@ -94,7 +94,7 @@ class _Configuration:
     outputs: list[tuple[logging.Handler, list[Any]]] = field(default_factory=list)
 
     def is_current(self) -> bool:
-        # This runs before every job, and generators would double its cost.
+        # This runs before every job, and generators are slower.
         for logger in self.plain:
             if logger.handlers or not logger.propagate:
                 return False
