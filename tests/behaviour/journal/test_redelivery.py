@@ -5,7 +5,7 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.db.outbox import relay
 from django_belay.db.outbox.table import Head
-from django_belay.records.reserved import REJECTED_SCOPE
+from django_belay.records.reserved import GAP, REJECTED_SCOPE
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.writes import Enqueue, Entry, RecordStep
 from django_belay.storage.journal.store.outbox import OutboxRow
@@ -39,5 +39,5 @@ def test_step_whose_row_precedes_the_enqueue_of_its_job(earlier, journal_store, 
         store, Rows([OutboxRow(seq, now, seq - 1, now, one, None) for seq, one in enumerate(entries, 1)])
     )
     assert store.list_signals(REJECTED_SCOPE) == []
-    assert [step.name for step in store.get_steps(job_id)] == ["reserve#1"]
+    assert [step.name for step in store.get_steps(job_id)] == [GAP, "reserve#1"]
     assert store.get_job(job_id).started_at is not None

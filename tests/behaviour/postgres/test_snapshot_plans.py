@@ -160,6 +160,7 @@ OVERRIDES: dict[str, dict[str, Any]] = {
         name: {"state::jsonb": json.dumps({**LINE, "due": 0})}
         for name in ("make_step_line_due", "wake_step_waiters")
     },
+    "prune_signals": {"since": None},
     "read_front": WAITERS,
     "read_waiters": {**WAITERS, "after": FLOOR, "last": "9" * 86, "width": 53, "groups": 2, "depth": 2},
     "restore_job_ids": {"old_ids": [], "new_ids": []},
@@ -231,6 +232,8 @@ def session(postgres_server: PostgresServer) -> Iterator[PoolSession]:
         closing(PoolSession(database.parameters, PoolOptions(size=1, prepare=True))) as session,
     ):
         schema.migrate(connection, partitions={"q": PARTITION})
+        for table in ("belay_jobs", "belay_signals", "belay_rate"):  # New statistics would change the plans.
+            connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)".encode())
         backup.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         connection.execute("SET enable_seqscan = off; SET jit = off")  # The penalty would trigger JIT.
         values = {"count": COUNT, "new": NEW, "old": OLD, "old_key": get_key(OLD)}
