@@ -375,9 +375,11 @@ def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
         if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
             text = _("Rate limit %(name)s has a backlog of %(duration)s (waiting jobs: %(count)s).")
             values = {"duration": format_duration(usage.backlog), "count": format_number(usage.waiting)}
-            yield Problem(
-                f"rate-backlog:{usage.name}", "warning", text % {"name": _name(usage.name), **values}
-            )
+            message = text % {"name": _name(usage.name), **values}
+            if usage.name not in conf.get().rates:
+                advice = _("The limit is no longer in RATES. To run the jobs sooner, reschedule them.")
+                message = f"{message} {advice}"
+            yield Problem(f"rate-backlog:{usage.name}", "warning", message)
 
 
 def _rate_pauses(metrics: Metrics) -> Iterator[Problem]:

@@ -107,6 +107,7 @@ def test_only_parked_jobs_count_even_if_their_limit_was_removed(belay_clock, rat
     with override_belay(RATES=rates):
         [usage] = read_usage(now)
         assert "is not paused" in command("belay_rate", "lift", "mail")
+        assert ("no longer in RATES" in command("belay_stats")) == (not rates)
     assert (usage.name, usage.waiting, usage.backlog, usage.per_key) == ("mail", 2, timedelta(hours=2), False)
 
 

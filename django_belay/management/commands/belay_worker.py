@@ -76,10 +76,9 @@ class Command(arguments.ParsingCommand):
         parser.add_argument(
             "--until-empty",
             action="store_true",
-            help="Exit when no jobs are due, running or awaiting a retry, even after a final sweep and a check "
-            "of the schedules. Scheduled jobs, waiting jobs, backoffs beyond a step's wait_in_place and "
-            "paused queues do not keep "
-            "the worker running.",
+            help="Exit when no jobs are due, running, or waiting for a retry or a step's rate limit, even after "
+            "a final sweep and a check of the schedules. Scheduled jobs, other waits, backoffs beyond a step's "
+            "wait_in_place and paused queues do not keep the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
         parser.add_argument(
