@@ -488,7 +488,7 @@ def test_statement_timeout_is_not_logged_as_an_outage(
     with connection.transaction():
         connection.execute("LOCK belay_x_nodes")
         Sweeper(bench.services).maintain()
-    assert "could not prune heartbeats, and will try again: A statement took too long" in caplog.text
+    assert "could not prune heartbeats, and will try again: PostgreSQL cancelled" in caplog.text
     assert "unavailable" not in caplog.text
 
 
