@@ -184,6 +184,21 @@ def test_symlink_in_path_is_reported(base: str) -> None:
     assert f"use the real path {path}" in report["message"]
 
 
+@pytest.mark.parametrize("action", ["backup", "restore"])
+@pytest.mark.parametrize("linked", ["copy", "copy.json"])
+def test_symlink_in_the_destination_is_reported(base: str, action: str, linked: str) -> None:
+    source, options = init(base), ["--durability", "write"]
+    if action == "restore":
+        assert run_json("backup", source, f"{base}/backup", f"{base}/backup.json", *options)[0] == 0
+        source, options = f"{base}/backup", [*options, "--verify", f"{base}/backup.json"]
+    os.symlink(base, f"{base}/link")
+    paths = [f"{base}/link/{name}" if name == linked else f"{base}/{name}" for name in ("copy", "copy.json")]
+    code, report = run_json(action, source, *paths, *options)
+    assert code == 1
+    assert f"a symbolic link at {base}/link (" in report["message"]
+    assert f"use the real path {base}" in report["message"]
+
+
 def test_control_characters_in_file_names_are_escaped(base: str) -> None:
     (Path(base) / "\x1b[31mred\udcff").mkdir()
     _, report = run_json("verify", base)

@@ -56,7 +56,10 @@ def diagnose(error: JournalError, path: str | None) -> JournalError:
     if error.refusal in ("eacces", "eperm") and error.path is not None:
         diagnosis = _diagnose_permissions(error.path)
     elif error.refusal in _WRONG_PATH_CODES and path:
-        diagnosis = _diagnose_path(os.path.abspath(path))
+        path = os.path.abspath(path)
+        if error.refusal in ("eloop", "enotdir") and error.path and not layout.is_within(error.path, path):
+            path = error.path  # The error is in another argument, such as the destination of a copy.
+        diagnosis = _diagnose_path(path)
         if error.refusal == "already_initialized":
             diagnosis = _Diagnosis("a store" if diagnosis is None else diagnosis.description, None)
     if diagnosis is None:
