@@ -190,7 +190,9 @@ WAITER_SCOPE = _scope(
 LINE_SCOPE = _scope(
     "$rate_line", "The state of a rate limit's line: who is next, and when to wake jobs.", kept=Lifetime.LINE
 )
-DUE_SCOPE = _scope("$rate_due", "An index of those lines by when to wake jobs, on PostgreSQL.")
+DUE_SCOPE = _scope(
+    "$rate_due", "An index of those lines by when to wake jobs, on PostgreSQL.", kept=Lifetime.LINE
+)
 BOOKING_SCOPE = _scope("$booking", "The last time that a worker of 1.2 booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")

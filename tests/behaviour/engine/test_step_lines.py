@@ -400,10 +400,13 @@ def test_supervisor_finds_a_line_that_a_slow_clock_made_due(site):
     assert site.tick(1) == ["a", "a"]
 
 
-def test_pruning_keeps_the_line(site):
+def test_pruning_keeps_the_line(site, monkeypatch):
+    monkeypatch.setattr(waker, "FULL_INTERVAL_S", 3600)
     site.add("a", 2)
-    site.store.prune_signals(older_than=site.clock.now())
-    assert site.serve() == [["a", "a"]]
+    site.tick(1)
+    site.store.prune_signals(older_than=site.clock.now() + CYCLE)
+    site.clock.advance(CYCLE)
+    assert site.tick(1) == ["a", "a"]
 
 
 def test_job_that_joins_after_a_pause_is_lifted_is_woken(site, monkeypatch):
