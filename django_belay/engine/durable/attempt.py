@@ -56,7 +56,6 @@ class Attempt:
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
         contexts: The job's ``ctx`` objects by class, while it runs.
         caller: Runs the storage calls of async code.
-        has_calls: Whether ``calls`` has been needed. Reading it would otherwise create it.
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         debits: The run's rate limit debits, once it has made any.
         throttles: The state of its steps' rate limits, once it has called such a step.
@@ -70,8 +69,8 @@ class Attempt:
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_calls", "has_returned", "parked_on",
-        "root", "run", "saved", "spawned_at", "started", "succeeded", "throttles", "variables",
+        "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "parked_on", "root",
+        "run", "saved", "spawned_at", "started", "succeeded", "throttles", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -95,7 +94,6 @@ class Attempt:
         self._process_services = services
         self._pinned_services: Services | None = None
         self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]
-        self.has_calls = steps is not None
         self._coordinators: dict[asyncio.AbstractEventLoop, Coordinator] = {}
 
     @property
@@ -107,10 +105,14 @@ class Attempt:
         return self._pinned_services
 
     @property
+    def has_calls(self) -> bool:
+        """Whether ``calls`` has been needed. Reading it would otherwise create it."""
+        return bool(self._calls)
+
+    @property
     def calls(self) -> Calls:
         if not self._calls:  # If threads race to create it, they all use the first.
             steps = Steps(self.run, self.services, self.started)
-            self.has_calls = True
             self._calls.append(Calls(self.run, self.services, steps, self.root))
         return self._calls[0]
 
