@@ -24,10 +24,21 @@ QUICK_MODULES = (
     "tests/integration/api/test_workflows.py",
     "tests/integration/commands/test_jobs.py",
 )
-#: The markers that the tests under a path get on each kind of ``store``. The first matching path applies.
+ENGINE = "tests/behaviour/engine/"
+#: The engine tests that depend most on the storage. Without --full, the others run only on the journal.
+ENGINE_ON_BOTH_BACKENDS = tuple(
+    f"{ENGINE}test_{name}.py"
+    for name in (
+        "backlog", "carried_signals", "chunks", "debit", "foreign_steps", "handover", "job_logs", "key_records",
+        "outcomes", "parent_wakeup", "pruner", "queues", "scheduler", "shared_budget", "spawn", "step_costs",
+        "step_lines", "steps", "storage_calls", "strict_rates", "sweeper", "until_empty", "wait_signal",
+    )
+)  # fmt: skip
+#: The markers that the tests under some paths get on each kind of ``store``. The first match applies.
 STORE_MARKERS = {
-    "tests/behaviour/engine/": {"postgres": "slow", "remote": "full", "recovering": "full"},
-    "tests/": {"remote": "slow", "recovering": "full"},
+    ENGINE_ON_BOTH_BACKENDS: {"postgres": "slow", "remote": "full", "recovering": "full"},
+    (ENGINE,): {"postgres": "full", "remote": "full", "recovering": "full"},
+    ("tests/",): {"remote": "slow", "recovering": "full"},
 }
 
 API = "tests/integration/api/"
@@ -42,12 +53,16 @@ ON_BOTH_BACKENDS = (
     f"{API}test_debounce.py",
     f"{API}test_failing_callbacks.py",
     f"{API}test_forks.py",
-    f"{API}test_frozen_mismatches.py",
+    f"{API}test_frozen_mismatches.py::test_error_after_a_rollback_does_not_find_the_attempts_spent",
+    f"{API}test_frozen_mismatches.py::test_pending_cancellation_wins",
+    f"{API}test_frozen_mismatches.py::test_rollback_saves_the_order",
     f"{API}test_history_gaps.py::test_changed_code_freezes_before_it_runs_a_step",
-    f"{API}test_idempotency_keys.py",
+    f"{API}test_idempotency_keys.py::test_guard_is_false_for_a_job_that_has_begun_the_next_call",
+    f"{API}test_idempotency_keys.py::test_moved_call_is_undone_once",
+    f"{API}test_idempotency_keys.py::test_unguarded_addition",
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",
-    f"{API}test_recovery_model.py",
+    f"{API}test_recovery_model.py::test_deployment_never_moves_money",
     f"{API}test_replacement.py",
     f"{API}test_serial.py",
     f"{API}test_step_rates.py",
@@ -92,7 +107,7 @@ def needs_postgres(item: pytest.Function) -> bool:
 
 def add_markers(item: pytest.Function) -> None:
     store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
-    markers = next((one for path, one in STORE_MARKERS.items() if item.nodeid.startswith(path)), {})
+    markers = next((one for paths, one in STORE_MARKERS.items() if item.nodeid.startswith(paths)), {})
     if store in markers:
         item.add_marker(markers[store])
 

@@ -63,7 +63,7 @@ def test_replay_reports_divergence() -> None:
     assert LogEntry.objects.filter(object_id=job_id, change_message="Replayed.").count() == 2
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_bulk_replay_reports_each_outcome(admin_client: Client) -> None:
     matching, diverging = make_succeeded_job(b'"a value to hide"'), make_succeeded_job(b"2")
     with override_belay(ADMIN_REPLAY=True):

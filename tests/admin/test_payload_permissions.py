@@ -94,6 +94,7 @@ def test_cancel_reason_is_payload(
     assert "Jane is" not in str([*Job.objects.values(), *Signal.objects.values()])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "start",
     [

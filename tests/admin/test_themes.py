@@ -32,7 +32,16 @@ def navigation(page: Any) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("theme", "sites"), [*((theme, ("admin", "ops")) for theme in THEMES), ("django", ("ops",))]
+    ("theme", "sites"),
+    [
+        ("django", ("admin", "ops")),
+        ("django", ("ops",)),
+        *(
+            pytest.param(theme, ("admin", "ops"), marks=pytest.mark.full)
+            for theme in THEMES
+            if theme != "django"
+        ),
+    ],
 )
 def test_pages_stay_in_their_site(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch, theme: str, sites: tuple[str, ...]

@@ -116,7 +116,7 @@ class MixedHistory:
         return Operation(at=self.core.now, client="c", effects=body, op="ack", request=self.number)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in (1, 2))])
 def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
@@ -152,7 +152,7 @@ def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path)
         mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in expected["jobs"]]
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")

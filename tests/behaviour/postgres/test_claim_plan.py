@@ -156,10 +156,12 @@ def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert root["Shared Hit Blocks"] + root["Shared Read Blocks"] < 150
 
 
+@pytest.mark.full
 def test_list_used_queues_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert_reads_few_rows(explain(backlog, "list_used_queues", {}))
 
 
+@pytest.mark.full
 def test_queue_kinds_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert_reads_few_rows(explain(backlog, "queue_kinds", {}))
 

@@ -60,7 +60,7 @@ SELECT signal.*, %(now)s - n * interval '1 ms' FROM generate_series(1, %(count)s
 """
 
 
-@pytest.mark.parametrize("statistics", ["none", "current"])
+@pytest.mark.parametrize("statistics", ["none", pytest.param("current", marks=pytest.mark.full)])
 def test_sweep_reads_a_fixed_number_of_rows(connection, session, monkeypatch, statistics):  # noqa: F811
     monkeypatch.setattr(sweeps, "PAGE_SIZE", 20)
     monkeypatch.setattr(sweeps, "MAX_CHANGES", 20)

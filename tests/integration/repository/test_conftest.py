@@ -36,6 +36,7 @@ def test_missing_server_stops_the_run_at_the_first_database_test():
     assert run_pytest("--postgres=url", "tests/unit/test_conf.py").returncode == 0
 
 
+@pytest.mark.full
 def test_missing_vectors_fail_only_if_required(tmp_path):
     variables = {"BELAY_SHARED_FIXTURES": str(tmp_path), "CI": "true"}
     result = run_pytest("tests/contract", "tests/unit/test_conf.py", "-m", "not slow", **variables)
@@ -129,7 +130,8 @@ def test_rules_name_existing_files_and_suites():
     for pattern, names in AFFECTED_SUITES.items():
         assert list(ROOT.glob(pattern)), pattern
         assert set(names.split()) <= set(suites.SUITES)
-    for start in (*selection.SLOW_PATHS, *selection.ON_BOTH_BACKENDS, *selection.PROCESS_PATHS):
+    on_both = (*selection.ON_BOTH_BACKENDS, *selection.ENGINE_ON_BOTH_BACKENDS)
+    for start in (*selection.SLOW_PATHS, *on_both, *selection.PROCESS_PATHS):
         assert list(ROOT.glob(start.partition("::")[0] + "*")), start
 
 

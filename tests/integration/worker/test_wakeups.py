@@ -149,7 +149,9 @@ def send(plan: list[tuple[str, str]], caller: str) -> None:
             client.signal(scope, name, name)
 
 
-@pytest.mark.parametrize("scope_type", ["job", "workflow", "custom"])
+@pytest.mark.parametrize(
+    "scope_type", ["job", *(pytest.param(one, marks=pytest.mark.full) for one in ("workflow", "custom"))]
+)
 def test_concurrent_signals_wake_every_job(workers: Workers, scope_type: str) -> None:
     seed = 20_260 + len(scope_type)
     print(f"seed {seed}")

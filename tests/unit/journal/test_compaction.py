@@ -271,7 +271,7 @@ class RowHistory:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 4))])
 def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int) -> None:
     rows = RowHistory(seed)
     with open_store(root) as journal:
