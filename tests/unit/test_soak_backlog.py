@@ -62,10 +62,15 @@ def test_raised_limit_must_be_used(seen):
     assert find_failures(seen) == ["allowance"]
 
 
-@pytest.mark.parametrize(("number", "check"), [(11, "urgent-jobs"), (15, "new-tenants")])
-def test_late_job_is_detected(seen, number, check):
-    seen.calls[number].enqueued_at = 8
-    assert find_failures(seen) == [check]
+def test_late_urgent_job_is_detected(seen):
+    seen.calls[11].enqueued_at = 8
+    assert find_failures(seen) == ["urgent-jobs"]
+
+
+@pytest.mark.parametrize(("enqueued_at", "failures"), [(6, []), (5, ["new-tenants"])])
+def test_new_tenant_waits_for_one_round_and_one_period_of_calls(seen, enqueued_at, failures):
+    seen.calls[15].enqueued_at = enqueued_at
+    assert find_failures(seen) == failures
 
 
 def test_unfinished_job_is_detected(seen):

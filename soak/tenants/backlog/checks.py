@@ -36,6 +36,9 @@ class Call:
     was_killed: bool = False
 
 
+Wait = tuple[float, Call]
+
+
 @dataclass(kw_only=True)
 class Observations:
     """Everything that the checks read.
@@ -89,7 +92,16 @@ class Observations:
         )
         return used_s / (options.rate * seconds) if seconds > 0 else 0
 
-    def list_waits(self, role: Role) -> list[tuple[float, Call]]:
+    def count_busy_calls_ahead(self, call: Call) -> int:
+        """Return how many calls of the busy tenants were served while a call waited for its unit."""
+        end = next((request.at for request in self.requests if request.page == call.number), math.inf)
+        return sum(
+            call.enqueued_at + IN_FLIGHT_S < request.at < end - IN_FLIGHT_S
+            for request in self.requests
+            if request.status == 200 and self.calls[request.page].role == "busy"
+        )
+
+    def list_waits(self, role: Role) -> list[Wait]:
         """Return each job's time until its first request, apart from the pause."""
         first = {request.page: request.at for request in reversed(self.requests)}
         start, end = self.pause
@@ -104,14 +116,12 @@ class Observations:
 
 def run_checks(seen: Observations) -> dict[str, tuple[bool, str]]:
     """Return whether each check passed, and its measurements."""
-    options = seen.options
-    round_s = (options.tenants + 1) / options.rate * options.period
     return {
         "limit": _check_limit(seen),
         "allowance": _check_allowance(seen),
         "pause": _check_pause(seen),
-        "urgent-jobs": _check_waits(seen, "urgent", 2 * options.period),
-        "new-tenants": _check_waits(seen, "new", 2 * max(options.period, round_s)),
+        "urgent-jobs": _check_urgent_jobs(seen),
+        "new-tenants": _check_new_tenants(seen),
         "jobs": _check_jobs(seen),
     }
 
@@ -139,15 +149,28 @@ def _check_pause(seen: Observations) -> tuple[bool, str]:
     return refused > 0 and not late, f"{refused} requests were refused, and {late} ignored the pause"
 
 
-def _check_waits(seen: Observations, role: Role, limit_s: float) -> tuple[bool, str]:
-    waits = seen.list_waits(role)
-    text = f"{describe_delays([wait for wait, _ in waits])}; {limit_s:.0f} s allowed"
-    late = [
+def _check_urgent_jobs(seen: Observations) -> tuple[bool, str]:
+    waits, limit_s = seen.list_waits("urgent"), 2 * seen.options.period
+    return _report_waits(seen, waits, [one for one in waits if one[0] > limit_s], f"{limit_s:.0f} s allowed")
+
+
+def _check_new_tenants(seen: Observations) -> tuple[bool, str]:
+    """A new tenant waits for one round, and for the calls that a pause sent back, which go first.
+
+    A round has no fixed duration, because urgent jobs use some of the units.
+    """
+    waits, limit = seen.list_waits("new"), seen.options.tenants + seen.options.rate
+    ahead = [seen.count_busy_calls_ahead(call) for _, call in waits]
+    late = [one for one, count in zip(waits, ahead, strict=True) if count > limit]
+    return _report_waits(seen, waits, late, f"at most {max(ahead, default=0)} of {limit} calls went first")
+
+
+def _report_waits(seen: Observations, waits: list[Wait], late: list[Wait], rule: str) -> tuple[bool, str]:
+    examples = "".join(
         f"; call {call.number}, enqueued at {call.enqueued_at - seen.busy[0]:.0f} s, waited {wait:.1f} s"
-        for wait, call in waits
-        if wait > limit_s
-    ]
-    return bool(waits) and not late, text + "".join(late[:5])
+        for wait, call in late[:5]
+    )
+    return bool(waits) and not late, f"{describe_delays([wait for wait, _ in waits])}; {rule}{examples}"
 
 
 def _check_jobs(seen: Observations) -> tuple[bool, str]:
