@@ -22,6 +22,7 @@ AFFECTED_SUITES = {
     "django_belay/storage/postgres/*": "slow processes polling projects platforms",
     "django_belay/templates/*": "slow browser",
     "django_belay/testing/*": "slow journal projects",
+    "docs/how-to/model-clients.md": "slow projects",
     "docs/how-to/*": "projects",
     "docs/patterns/*": "projects browser",
     "docs/*": "",

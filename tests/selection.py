@@ -29,9 +29,10 @@ ENGINE = "tests/behaviour/engine/"
 ENGINE_ON_BOTH_BACKENDS = tuple(
     f"{ENGINE}test_{name}.py"
     for name in (
-        "backlog", "carried_signals", "chunks", "debit", "foreign_steps", "handover", "job_logs", "key_records",
-        "outcomes", "parent_wakeup", "pruner", "queues", "scheduler", "shared_budget", "spawn", "step_costs",
-        "step_lines", "steps", "storage_calls", "strict_rates", "sweeper", "until_empty", "wait_signal",
+        "backlog", "carried_signals", "chunks", "debit", "forced_timeout", "foreign_steps", "handover",
+        "job_logs", "key_records", "outcomes", "parent_wakeup", "queues", "scheduler", "shared_budget", "spawn",
+        "step_costs", "step_functions", "step_lines", "steps", "storage_calls", "strict_rates", "sweeper",
+        "until_empty", "wait_signal",
     )
 )  # fmt: skip
 #: The markers that the tests under some paths get on each kind of ``store``. The first match applies.

@@ -94,16 +94,15 @@ def test_cancel_reason_is_payload(
     assert "Jane is" not in str([*Job.objects.values(), *Signal.objects.values()])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "start",
     [
         "Cancelled. Reason",
         "Cancelled through MCP. Reason",
-        "Abgebrochen. Grund",
-        "Annulé. Motif ",
-        "Annulée. Motif\xa0",
-        "İptal edildi. Neden",
+        pytest.param("Abgebrochen. Grund", marks=pytest.mark.full),
+        pytest.param("Annulé. Motif ", marks=pytest.mark.full),
+        pytest.param("Annulée. Motif\xa0", marks=pytest.mark.full),
+        pytest.param("İptal edildi. Neden", marks=pytest.mark.full),
     ],
 )
 def test_reason_that_a_released_version_logged(

@@ -392,9 +392,9 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     ("backend", "interruption"),
     [
         pytest.param("postgres", "crash", marks=pytest.mark.full),
-        pytest.param("journal", "crash", marks=pytest.mark.full),
+        ("journal", "crash"),
         pytest.param("journal", "cancel", marks=pytest.mark.full),
-        ("journal", "crash and cancel"),
+        pytest.param("journal", "crash and cancel", marks=pytest.mark.full),
     ],
 )
 @pytest.mark.parametrize("seed", SEEDS)

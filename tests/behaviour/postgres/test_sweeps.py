@@ -213,8 +213,9 @@ def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault
     assert is_repaired()
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("fault", [*FAULTS, "succeeded", "failed"])
+@pytest.mark.parametrize(
+    "fault", ["succeeded", *(pytest.param(one, marks=pytest.mark.full) for one in (*FAULTS, "failed"))]
+)
 def test_rotation_repairs_a_change_that_committed_late(sweeper, faults, monkeypatch, fault):
     monkeypatch.setattr(sweeps, "MAX_CHANGES", 0)
     faults.age = 1800

@@ -196,7 +196,7 @@ def test_symlink_in_the_destination_is_reported(base: str, action: str, linked: 
     code, report = run_json(action, source, *paths, *options)
     assert code == 1
     assert f"a symbolic link at {base}/link (" in report["message"]
-    assert f"use the real path {base}" in report["message"]
+    assert f"use the real path {base}." in report["message"]
 
 
 def test_control_characters_in_file_names_are_escaped(base: str) -> None:
