@@ -475,7 +475,7 @@ def test_middleware_that_wraps_errors():
 
 def list_problems():
     wait_for_index()
-    return [problem for problem in find_problems() if problem.key != "no-workers"]
+    return [problem for problem in find_problems() if problem.key not in ("no-workers", "index")]
 
 
 def test_problems_are_grouped_by_kind_and_difference_and_end_with_the_freeze():
