@@ -112,13 +112,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Make the garbage collector run less often, and skip the imported modules and the collected tests."""
+    """Keep the garbage collector from scanning the imported modules and collected tests again and again."""
     gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(20_000)
         gc.enable()
 
 
