@@ -12,7 +12,17 @@ from soak.bench.peers.drivers import probe
 from soak.bench.peers.results import Results, Summary, format_number
 from soak.bench.peers.scenarios import BRIDGE_CONCURRENCY, RETENTION_S, SCENARIOS
 from soak.bench.peers.servers import MAX_CONNECTIONS
-from soak.bench.peers.systems import ASYNCPG, BELAY, BOUND, BRIDGE, CELERY, DBOS_POLL_S, DEPLOYED, JOURNAL
+from soak.bench.peers.systems import (
+    ASYNCPG,
+    BELAY,
+    BOUND,
+    BRIDGE,
+    CELERY,
+    DBOS_POLL_S,
+    DEPLOYED,
+    JOURNAL,
+    TWO_PROCESSES,
+)
 
 MISSING = "–"
 Cell = Summary | float | str | None
@@ -112,7 +122,7 @@ def _orm(results: Results) -> Iterator[list[Cell]]:
         "Default settings (jobs/s)",
         "PSS of all processes (MiB)",
     ]
-    for system in (DEPLOYED, BOUND, *comparisons.ORM.systems):
+    for system in (DEPLOYED, TWO_PROCESSES, BOUND, *comparisons.ORM.systems):
         memory = results.summary("orm", system.name, "total_pss")
         rates = (results.summary("orm", system.name + variant) for variant in (PERSISTENT, ""))
         yield [system.name, *rates, memory.value if memory else None]

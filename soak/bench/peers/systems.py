@@ -39,6 +39,7 @@ BELAY = System(
     apps=("django_belay",),
 )
 JOURNAL = replace(BELAY, name="django_belay (journal)")
+TWO_PROCESSES = replace(BELAY, name="django_belay (2 processes)")
 BOUND = replace(BELAY, name="django_belay (CPU affinity)", worker=f"{BELAY.worker} --cpu-affinity")
 DEPLOYED = replace(BOUND, name="django_belay (CPU affinity, 2 processes)")
 ASYNCPG = System(
