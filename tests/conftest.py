@@ -23,7 +23,14 @@ from hypothesis import HealthCheck, Phase, settings
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
-from tests.selection import LONGEST_TEST, add_markers, is_slow_module, needs_postgres, runs_without_full
+from tests.selection import (
+    LONGEST_TEST,
+    add_markers,
+    find_middle_cases,
+    is_slow_module,
+    needs_postgres,
+    runs_without_full,
+)
 
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
@@ -96,6 +103,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             or (needs_postgres(item) and backend == "journal")
         )
         (deselected if is_excluded else selected).append(item)
+    if config.getoption("--no-full"):
+        middle_cases = find_middle_cases(selected)
+        selected = [item for item in selected if item not in middle_cases]
+        deselected += middle_cases
     config.hook.pytest_deselected(items=deselected)
     if config.getoption("--reverse"):
         selected.reverse()
@@ -139,6 +150,13 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
         terminalreporter.write_line(f"Tests ran on {server}")
     if config.getoption("--shuffle") is not None:
         terminalreporter.write_line(f"Tests ran with --shuffle={config.getoption('--shuffle')}")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _skip_disk_syncs() -> Iterator[None]:
+    """Don't wait for the disk in this process. ``tests/crash/power_cut.py`` simulates what a missing sync loses."""
+    with mock.patch.object(os, "fsync", os.fstat):  # An invalid descriptor still fails.
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+import tomllib
+from collections import defaultdict
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from tests.mutations.protections import PROTECTIONS
+
+ENGINE = "tests/behaviour/engine/"
+#: The engine tests that wait for threads and timers.
+TIMED_ENGINE_TESTS = tuple(
+    f"{ENGINE}test_{name}.py"
+    for name in (
+        "busy_tasks", "held_slots", "interrupt", "pruner", "step_timeouts", "task_timeouts", "waiting_in_place",
+        "worker_process",
+    )
+)  # fmt: skip
 #: The tests under these paths are slow, except for those in ``QUICK_MODULES``.
 SLOW_PATHS = (
+    *TIMED_ENGINE_TESTS,
     "tests/admin/",
     "tests/behaviour/journal/",
     "tests/behaviour/postgres/",
@@ -24,7 +39,6 @@ QUICK_MODULES = (
     "tests/integration/api/test_workflows.py",
     "tests/integration/commands/test_jobs.py",
 )
-ENGINE = "tests/behaviour/engine/"
 #: The engine tests that depend most on the storage. Without --full, the others run only on the journal.
 ENGINE_ON_BOTH_BACKENDS = tuple(
     f"{ENGINE}test_{name}.py"
@@ -48,12 +62,10 @@ ON_JOURNAL = (API, "tests/integration/contrib/test_pydantic_ai.py")
 #: The exceptions to both rules.
 ON_BOTH_BACKENDS = (
     *QUICK_MODULES,
-    f"{API}test_compensations.py",
     f"{API}test_continued_jobs.py::test_parent_gets_one_outcome_per_child",
     f"{API}test_cron.py::test_unknown_kind_in_a_row_with_our_marker_fires",
     f"{API}test_debounce.py",
     f"{API}test_failing_callbacks.py",
-    f"{API}test_forks.py",
     f"{API}test_frozen_mismatches.py::test_error_after_a_rollback_does_not_find_the_attempts_spent",
     f"{API}test_frozen_mismatches.py::test_pending_cancellation_wins",
     f"{API}test_frozen_mismatches.py::test_rollback_saves_the_order",
@@ -66,10 +78,8 @@ ON_BOTH_BACKENDS = (
     f"{API}test_recovery_model.py::test_deployment_never_moves_money",
     f"{API}test_replacement.py",
     f"{API}test_serial.py",
-    f"{API}test_step_rates.py",
     f"{API}test_tasks_backend.py::test_partition_reads_the_tasks_argument",
     f"{API}test_transactions.py",
-    f"{API}test_undo.py",
     "tests/integration/storage/",
     "tests/integration/testing/test_drain.py",
     "tests/integration/testing/test_tools.py",
@@ -96,6 +106,17 @@ DEFAULT_PROCESS_TESTS = [
     for line in Path(__file__).with_name("default_process_tests.txt").read_text().splitlines()
     if line and not line.startswith("#")
 ]
+
+
+def read_conformance() -> list[dict[str, Any]]:
+    contracts = tomllib.loads(Path(__file__).with_name("conformance.toml").read_text(encoding="utf-8"))
+    return [*contracts["wire"], *contracts["store-v2"]]
+
+
+def list_required_tests() -> set[str]:
+    """Return the IDs of the tests and cases that must run without ``--full``."""
+    conformance = (test for entry in read_conformance() for test in entry["tests"])
+    return {*conformance, *DEFAULT_PROCESS_TESTS, *(protection.test for protection in PROTECTIONS)}
 
 
 def is_slow_module(path: str) -> bool:
@@ -130,3 +151,13 @@ def runs_without_full(item: pytest.Function, backend: str) -> bool:
     if item.nodeid.startswith(ON_JOURNAL) and not needs_postgres(item):
         return backend == "journal"
     return backend == "postgres"
+
+
+def find_middle_cases(items: list[pytest.Function]) -> set[pytest.Function]:
+    """Return the cases between the first and the last of each slow test, unless they are required."""
+    cases = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("slow") and not item.get_closest_marker("every_case"):
+            cases[item.nodeid.partition("[")[0]].append(item)
+    required = list_required_tests()
+    return {item for test in cases for item in cases[test][1:-1] if required.isdisjoint((test, item.nodeid))}

@@ -34,7 +34,11 @@ if os.environ.get("BELAY_TEST_STORAGE") == "journal":
         "NAME": _FILE,
         "TEST": {"NAME": _FILE},
         # Workers write to the same file.
-        "OPTIONS": {"timeout": 20, "transaction_mode": "IMMEDIATE"},
+        "OPTIONS": {
+            "timeout": 20,
+            "transaction_mode": "IMMEDIATE",
+            "init_command": "PRAGMA synchronous = OFF",
+        },
     }
     BELAY["STORAGE"] = {
         "BACKEND": "django_belay.storage.journal",

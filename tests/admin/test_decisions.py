@@ -122,6 +122,7 @@ def test_decision_inside_a_step_or_in_a_fork(operator: Client) -> None:
     assert "" in fork_points(operator, client.fork(job_id, "review").id)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["refund", "delegate"])
 def test_decision_of_a_descendant(operator: Client, kind: str) -> None:
     job_id = delegate.enqueue(["payout", kind, "payout"]).id
@@ -148,6 +149,7 @@ def test_decision_before_a_continuation(operator: Client) -> None:
     assert fork_points(operator, newest("series")) == []
 
 
+@pytest.mark.full
 def test_decision_of_a_dependency(operator: Client) -> None:
     workflow = Workflow()
     workflow.add("other", payout)
@@ -163,6 +165,7 @@ def test_decision_of_a_dependency(operator: Client) -> None:
     assert fork_points(operator, ids["independent"]) == ["pay#1", ""]
 
 
+@pytest.mark.full
 def test_jobs_that_cannot_be_checked_count_as_decided(
     operator: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -100,6 +100,7 @@ def part(seconds: int) -> None:
     conf.clock().advance(seconds)  # type: ignore[attr-defined]
 
 
+@pytest.mark.full
 def test_durations_exclude_waits_and_include_nested_steps(admin_client, belay_clock):
     job_id = timed.enqueue().id
     drain(with_scheduled=True)

@@ -22,7 +22,7 @@ from tests.admin.helpers import run_action, user_with
 from tests.admin.test_changelist import insert
 from tests.integration.manual_worker import ack, claim, run, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.every_case]
 
 
 @pytest.mark.parametrize("key", ["omitted", "attempt", "error", "type", "reason", "detail", "traceback"])

@@ -31,6 +31,7 @@ def navigation(page: Any) -> list[str]:
     return re.findall(r"<a [^>]+>(\w+)", row)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("theme", "sites"),
     [

@@ -77,7 +77,7 @@ def store(request: pytest.FixtureRequest) -> Storage:
 
 @pytest.fixture(scope="session")
 def journal_template(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """An empty journal to copy, because creating a journal waits for several disk syncs."""
+    """An empty journal to copy."""
     root = str(tmp_path_factory.mktemp("template") / "store")
     create_store(root, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     return root

@@ -132,9 +132,8 @@ OPERATIONS: dict[str, Operation] = {
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO, errno.EROFS, errno.EACCES])
 @pytest.mark.parametrize("name", sorted(OPERATIONS))
 def test_system_call_error_is_reported_and_leaves_the_source_intact(
-    name: str, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, code: int, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     base = os.path.realpath(tmp_path)
     history = History(seed=1)
     create_store(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")

@@ -39,12 +39,6 @@ TAIL_FAULTS = {
 }  # fmt: skip
 
 
-@pytest.fixture(autouse=True)
-def no_real_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip real syncs, because durability is simulated from the recorded steps."""
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
-
-
 @pytest.fixture
 def base(tmp_path: Path) -> str:
     return os.path.realpath(tmp_path)

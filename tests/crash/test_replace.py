@@ -53,9 +53,8 @@ def insert(store: Any, at: datetime | None = None) -> int:
 
 
 @pytest.fixture
-def journal(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> JournalDirectory:
+def journal(tmp_path: Path, settings: Any) -> JournalDirectory:
     """The configured journal. It has several segments, and several jobs in the last."""
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     journal = JournalDirectory(tmp_path / "belay")
     options = {"directory": journal.directory, "durability": "write"}
     settings.BELAY = {"STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": options}}
@@ -290,7 +289,7 @@ def test_power_failure_at_any_step(journal: JournalDirectory, tmp_path: Path) ->
             shutil.rmtree(rebuilt.directory)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_failing_system_call_at_any_step(journal: JournalDirectory, tmp_path: Path) -> None:
     damage(journal)
     original = contents(journal.store)

@@ -108,6 +108,13 @@ def package_nodes() -> list[tuple[str, ast.Module, ast.AST]]:
     return nodes
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _forget_nodes() -> Iterator[None]:
+    """Spare the garbage collector the package's syntax trees during later tests."""
+    yield
+    package_nodes.cache_clear()
+
+
 def _walk(parent: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
     for node in ast.iter_child_nodes(parent):
         yield name, node

@@ -6,6 +6,7 @@ import tomllib
 from functools import cache
 
 from tests.prerequisites import ROOT
+from tests.selection import read_conformance
 
 
 def exists(test_id):
@@ -34,11 +35,6 @@ def enabled_tests(path):
             for mark in node.decorator_list
         )
     }
-
-
-def read_conformance():
-    contracts = tomllib.loads((ROOT / "tests/conformance.toml").read_text(encoding="utf-8"))
-    return [*contracts["wire"], *contracts["store-v2"]]
 
 
 def test_every_contract_requirement_names_enabled_tests():

@@ -170,7 +170,7 @@ def test_parked_time_does_not_count(driver, is_async):
     assert (driver.deploy(job if is_async else lambda: pause()).finish(), driver.row.errors) == ("rested", [])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("is_async", [False, True])
 def test_wait_beside_a_running_task_does_not_count(driver, is_async):
     @step(timeout=2)

@@ -90,6 +90,7 @@ def connect(owner: Owner) -> closing[RemoteStore]:
     return closing(RemoteStore(Connector(owner.journal_dir, start=None), write_settings=settings))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("value", "option"),
     [(WIDE, {"max_value_nodes": 120_000}), (nest(236), {"max_value_depth": 240})],

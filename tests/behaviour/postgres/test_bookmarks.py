@@ -225,7 +225,7 @@ def test_long_search_returns_its_jobs_before_their_leases_expire(worker, monkeyp
     assert ids(worker.claim(3, PER_TENANT)) == rows[-1:]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_backlog_of_full_partition_is_not_read(worker, stale_statistics, key_index, clock):
     worker.add("a" * 10_000 + "b")
     clock.advance(timedelta(seconds=1))

@@ -241,6 +241,7 @@ def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -
         assert_reads_few_rows(plan, get_plan.__name__)
 
 
+@pytest.mark.full
 def test_claim_does_not_scan_table_that_was_analyzed_while_empty(connection: psycopg.Connection[Any]) -> None:
     connection.execute("VACUUM ANALYZE belay_jobs")
     connection.execute(
@@ -391,6 +392,7 @@ PRUNE_PARAMS = {
 }
 
 
+@pytest.mark.full
 def test_pruning_does_not_read_retained_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, finished_at) "
@@ -414,6 +416,7 @@ def test_paginated_statements_are_not_prepared(
     assert _count_plans(session, name, params) == []
 
 
+@pytest.mark.full
 def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[Any]) -> None:
     """The index of running jobs looks small to the planner, but holds every job run since the last vacuum."""
     connection.execute(
@@ -440,6 +443,7 @@ def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[A
                 )
 
 
+@pytest.mark.full
 def test_settlement_reads_only_affected_members(connection: psycopg.Connection[Any]) -> None:
     """The workflow consists of chains of ten members, plus a member that depends on all the others."""
     connection.execute(
@@ -477,6 +481,7 @@ SWEEP_CURSORS = {
 }
 
 
+@pytest.mark.full
 def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, ready_at, finished_at, workflow_id) "
@@ -544,7 +549,7 @@ def test_sliced_claim_reads_only_its_own_counters(
         assert_reads_few_rows(plan, name, get_plan.__name__)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_cleanup_scan_does_not_read_older_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, started_at, finished_at) "

@@ -312,7 +312,7 @@ def test_retry_settlement_and_cancel_do_not_deadlock(
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_prune_erase_retry_and_steps_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:

@@ -51,7 +51,7 @@ def client(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
     return make_postgres_store(application_name="a client")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_worker_survives_long_outage(make_child: MakeChild, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.engine.worker.producer.ExponentialBackoff.next_s", lambda _: 0.0005)
     worker = make_child(lambda: 1)

@@ -213,6 +213,7 @@ def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault
     assert is_repaired()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "fault", ["succeeded", *(pytest.param(one, marks=pytest.mark.full) for one in (*FAULTS, "failed"))]
 )

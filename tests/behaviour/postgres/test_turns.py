@@ -106,6 +106,7 @@ def test_search_does_not_read_dead_entries(
     assert max(reads[1:]) < 1_300  # The scan from the start passes them once.
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 def test_floor_does_not_change_the_turns(key_index, behaviour_params, connection, clock, monkeypatch, seed):
     """Jobs appear at any position: late commits, retries, scheduled jobs and those without a ``ready_at``."""

@@ -182,6 +182,7 @@ def test_concurrent_acks_release_completion_job_once() -> None:
         handle.cancel(on_complete=True)
 
 
+@pytest.mark.full
 @pytest.mark.postgres
 @pytest.mark.parametrize("outcome", [Succeeded(), FAILED], ids=["succeeded", "failed"])
 def test_ack_in_large_batch_does_not_read_all_members(outcome: Any) -> None:

@@ -21,7 +21,7 @@ sys.exit(Reloader(Service([sys.executable, "-c", sys.argv[1]], is_server=True), 
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_server_is_signalled_until_it_stops():
     output = subprocess.check_output([sys.executable, "-c", RELOADER, SERVER], text=True, timeout=60)
     assert output == "stopped\n"

@@ -9,9 +9,7 @@ import pytest
 
 from tests import selection, suites
 from tests.affected import AFFECTED_SUITES, affects
-from tests.mutations.protections import PROTECTIONS
 from tests.prerequisites import ROOT
-from tests.unit.test_references import read_conformance
 
 
 def run_pytest(*arguments, **variables):
@@ -64,12 +62,20 @@ def test_quick_slow_and_process_suites_partition_the_tests():
 
 def test_listed_conformance_and_mutation_tests_run_without_full():
     assert len(selection.DEFAULT_PROCESS_TESTS) <= selection.MAX_DEFAULT_PROCESS_TESTS
-    required = {test for entry in read_conformance() for test in entry["tests"]}
     # These modules cannot be collected without the vectors, and no rule marks them.
-    required = {test for test in required if not test.startswith("tests/contract/")}
-    required |= {*selection.DEFAULT_PROCESS_TESTS, *(protection.test for protection in PROTECTIONS)}
+    required = {test for test in selection.list_required_tests() if not test.startswith("tests/contract/")}
     collected = collect("--no-full", *sorted({test.partition("::")[0] for test in required}))
     assert required - {*collected, *(test.partition("[")[0] for test in collected)} == set()
+
+
+@pytest.mark.full
+def test_slow_test_keeps_only_its_first_and_last_case_without_full():
+    thinned = "tests/admin/test_changelist.py::test_filters_and_search"
+    marked = "tests/admin/test_actions.py::test_action_requires_its_permission"
+    quick = "tests/unit/journal/test_system_calls.py"
+    first, *middle, last = collect(thinned)
+    assert middle
+    assert set(collect("--no-full", thinned, marked, quick)) == {first, last, *collect(marked, quick)}
 
 
 @pytest.mark.full

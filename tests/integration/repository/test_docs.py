@@ -34,6 +34,7 @@ def _table_keys(first: str, after: str) -> list[str]:
     return re.findall(r"^\| `(\w+)` \|", section, flags=re.M)
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("first", "after", "keys"),
     [
@@ -64,6 +65,7 @@ def test_relative_links_resolve() -> None:
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_code_examples_match_the_api(page: Path) -> None:
     assert examples.find_errors(page) == []

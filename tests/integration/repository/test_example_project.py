@@ -95,6 +95,7 @@ def is_running(process: psutil.Process) -> bool:
         return False
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

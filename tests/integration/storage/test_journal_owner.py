@@ -158,6 +158,7 @@ def _serve(directory: Path) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.full
 def test_serve_exits_cleanly_on_sigterm(serve: subprocess.Popen[str], directory: Path) -> None:
     job = jobs.marks.enqueue(name="m")
     serve.terminate()
@@ -167,6 +168,7 @@ def test_serve_exits_cleanly_on_sigterm(serve: subprocess.Popen[str], directory:
     assert get_row(job.id).state == "ready"  # This read starts a new owner.
 
 
+@pytest.mark.full
 def test_second_serve_reports_the_existing_owner(serve: subprocess.Popen[str], directory: Path) -> None:
     second = _serve(directory)
     output = second.communicate(timeout=30)[0]

@@ -265,7 +265,7 @@ def test_monitoring_views_respond(all_poisons: list[int], view: Callable[..., Ht
     assert b"working" in view(request, token="s3cret").content
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("format_", ["text", "json", pytest.param("jsonl", marks=pytest.mark.full)])
 def test_reporting_commands_show_every_row(all_poisons: list[int], format_: str) -> None:
     reports = [
@@ -329,7 +329,7 @@ def test_change_by_filter_reaches_a_valid_job(
     assert Job.objects.filter(pk=valid, **changed).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_other_commands_handle_every_row(all_poisons: list[int]) -> None:
     for job_id in all_poisons:
         for arguments in (["belay_replay", str(job_id)], ["belay_steer", str(job_id), '"on"'],

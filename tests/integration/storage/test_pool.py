@@ -109,7 +109,7 @@ def test_half_open_connection_is_replaced(
     assert remote.run("quick") != before
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_unresponsive_server_raises_unavailable(remote: PoolSession, network: Proxy) -> None:
     network.stall(60)
     with pytest.raises(Unavailable, match="Could not get a PostgreSQL connection within 2 s"):

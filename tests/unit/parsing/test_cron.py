@@ -155,7 +155,7 @@ def naive_slots(expression: Expression, zone: tzinfo, start: datetime, end: date
     return slots
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @given(expressions(), st.sampled_from(CHANGES), st.integers(0, 2880))
 @example(
     Expression(
