@@ -109,6 +109,9 @@ ENQUEUE = """
         stay.using(unique=f"hotel {name}").enqueue(name)
     for name in ("rescheduled", "unfinished"):
         retrying.using(unique=f"hotel {name}").enqueue(name)
+
+    from clinic.jobs import *
+    visit.using(unique="visit").enqueue()
 """
 ENQUEUE_OUTBOX_TARGETS = """
     from depot.jobs import *
@@ -184,6 +187,7 @@ INTERVENE = """
         client.find(f"hotel {name}").fork("reserve#3", replace=True)
     assert client.find("hotel rescheduled").reschedule(timedelta(hours=1)).done
     stored["hotel.restored"].signal("weigh")
+    stored["clinic.visit"].signal("results", version())
     assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
     for _ in range(2):
         recount.enqueue()
@@ -203,11 +207,11 @@ INTERVENE_WITHOUT_WORKER = """
     client.find("hotel late").fork("reserve#3", replace=True)
     assert client.list_jobs(kind="hotel.resumed")[0].retry(after_compensations=True).done
 """
-#: The records that the app ``hotel`` must leave.
-HOTEL_RECORDS = """
+#: Records that the jobs must leave.
+RECORDS = """
     $abort:call:@undo: $abort:withdrawn:@undo: $cleanup:replaced $cleanup:resumed: $sharing:fork: $sharing:follows:
-    $sharing:waited $sharing:unheld $stopped $saved: $throttled: $booking $pause: $free_retry $retrying
-    $sharing:blocked: $step_errors $rescheduled $log
+    $sharing:waited $sharing:unheld $stopped $saved: $throttled: $rate_line $pause: $free_retry $retrying
+    $sharing:blocked: $step_errors $rescheduled $log $rate_due $sharing:key: $mismatch:
 """
 # Only Tay creates these schedules, so no command writes their records.
 ADD_TAY_SCHEDULE = """
@@ -268,7 +272,9 @@ def leave_unfinished(project: Project, source: Path) -> None:
     for _ in range(2):  # A worker that is stopping suspends a job instead of waiting in place.
         scenario.work_with_step_defaults(project)
     assert "booked parked 2" in project.notes(), project.jobs()
+    scenario.work_with_freezing(project)
     project.python(INTERVENE)
+    scenario.work_with_freezing(project, "changed")
     project.manage("belay_worker", "--once")
     project.close()
     if project.storage == "journal":  # so that it has both a snapshot and later records
@@ -305,7 +311,7 @@ def write_outbox(project: Project, url: str, target: Path) -> None:
 def write_postgres(project: Project, url: str, target: Path) -> None:
     dump = dump_database(url)
     (target / "postgres.sql").write_text(dump)
-    missing = [name for name in HOTEL_RECORDS.split() if f"'{name}" not in dump]
+    missing = [name for name in RECORDS.split() if f"'{name}" not in dump]
     assert not missing, missing
     # Running jobs cannot be exported: reclaim the expired lease first.
     set_clock(project, WRITTEN_AT + timedelta(minutes=40))

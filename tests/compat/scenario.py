@@ -19,6 +19,8 @@ SINCE_OUTBOX = [release for release in SINCE_MESSAGES if release.name != "f8ddcd
 SINCE_1_1 = [release for release in SINCE_OUTBOX if release.name != "b4b24e46"]
 #: The releases that have undos, step limits and the other features that the app ``hotel`` uses.
 SINCE_1_2 = [release for release in SINCE_1_1 if release.name != "c1bdd508"]
+#: The releases that freeze a job that doesn't match its history, as the app ``clinic`` needs.
+SINCE_1_3 = [release for release in SINCE_1_2 if release.name != "31126db6"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -705,6 +707,29 @@ HOTEL_JOBS = """
         ctx.sleep("nap", 3600)
         return details
 """
+CLINIC_SETTINGS = """
+    INSTALLED_APPS += ["clinic"]
+    if "CLINIC" in os.environ:
+        BELAY.update(QUEUES={"clinic": 1}, STRICT_REPLAY="freeze")
+"""
+CLINIC_JOBS = """
+    import os
+    from django_belay import job, step
+    from shop.jobs import version
+
+    @step
+    def examine() -> str:
+        return version()
+
+    @step
+    def vaccinate() -> str:
+        return version()
+
+    @job(queue="clinic", max_attempts=1)
+    def visit(ctx):
+        first = vaccinate() if os.environ["CLINIC"] == "changed" else examine()
+        return [first, ctx.wait_signal("results"), examine()]
+"""
 
 
 def create(
@@ -716,6 +741,7 @@ def create(
     with_depot: bool = True,
     with_bank: bool = True,
     with_hotel: bool = True,
+    with_clinic: bool = True,
     **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
@@ -726,7 +752,8 @@ def create(
         + (MARKET_SETTINGS if with_market else "")
         + (DEPOT_SETTINGS if with_depot else "")
         + (BANK_SETTINGS if with_bank else "")
-        + (HOTEL_SETTINGS if with_hotel else ""),
+        + (HOTEL_SETTINGS if with_hotel else "")
+        + (CLINIC_SETTINGS if with_clinic else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -748,6 +775,8 @@ def create(
     project.write("bank/jobs.py", BANK_JOBS)
     project.write("hotel/__init__.py")
     project.write("hotel/jobs.py", HOTEL_JOBS)
+    project.write("clinic/__init__.py")
+    project.write("clinic/jobs.py", CLINIC_JOBS)
     project.environment["VERSION"] = version
 
 
@@ -755,3 +784,9 @@ def work_with_step_defaults(project: Project) -> None:
     """Run the due jobs of the queue ``bank``."""
     with mock.patch.dict(project.environment, BANK="1"):
         project.manage("belay_worker", "--once", "--queue=bank")
+
+
+def work_with_freezing(project: Project, code: str = "original") -> None:
+    """Run the due jobs of the queue ``clinic``, with their "original" or "changed" code."""
+    with mock.patch.dict(project.environment, CLINIC=code):
+        project.manage("belay_worker", "--once", "--queue=clinic")

@@ -202,7 +202,7 @@ REPORT_OUTBOX = """
 def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
-    with_hotel = release in scenario.SINCE_1_2
+    with_hotel, with_clinic = release in scenario.SINCE_1_2, release in scenario.SINCE_1_3
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(
         project,
@@ -212,6 +212,7 @@ def test_unfinished_jobs_resume(project, release, name):
         with_depot=with_depot,
         with_bank=with_bank,
         with_hotel=with_hotel,
+        with_clinic=with_clinic,
         LEASE_TTL=4,
     )
     if name == "postgres.sql":
@@ -282,6 +283,8 @@ def test_unfinished_jobs_resume(project, release, name):
         check_bank(project)
     if with_hotel:
         check_hotel(project)
+    if with_clinic:
+        check_clinic(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
 
@@ -419,6 +422,13 @@ def check_hotel(project):
     assert sorted(served) == expected
     for name in ("blocked", "late"):
         assert served.index(f"release {name} table old") < served.index(f"reserve {name} table")
+
+
+def check_clinic(project):
+    assert project.python('print(client.find("visit").job.state)') == "paused"
+    project.manage("belay_jobs", "unfreeze", "--mismatched")
+    scenario.work_with_freezing(project)
+    assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
 
 
 def check_outbox(project):
