@@ -16,7 +16,7 @@ AFFECTED_SUITES = {
     "django_belay/engine/*": "slow processes polling projects celery platforms",
     "django_belay/explanation/*": "slow journal projects browser",
     "django_belay/locale/*": "",
-    "django_belay/management/*": "processes journal projects celery",
+    "django_belay/management/*": "slow processes journal projects celery",
     "django_belay/static/*": "browser",
     "django_belay/storage/journal/*": "slow processes journal ownerless projects",
     "django_belay/storage/postgres/*": "slow processes polling projects platforms",

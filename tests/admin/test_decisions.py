@@ -105,6 +105,7 @@ def test_fork_asks_for_approval_again(operator: Client) -> None:
     assert [request.job_id for request in approvals.pending()] == [newest("refund")]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("missing", ["", "signal_job", "view_job_payload"])
 def test_keeping_a_decision_requires_the_permissions_to_answer(missing: str) -> None:
     job_id = refund.enqueue().id
@@ -122,7 +123,6 @@ def test_decision_inside_a_step_or_in_a_fork(operator: Client) -> None:
     assert "" in fork_points(operator, client.fork(job_id, "review").id)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("kind", ["refund", "delegate"])
 def test_decision_of_a_descendant(operator: Client, kind: str) -> None:
     job_id = delegate.enqueue(["payout", kind, "payout"]).id
@@ -149,7 +149,6 @@ def test_decision_before_a_continuation(operator: Client) -> None:
     assert fork_points(operator, newest("series")) == []
 
 
-@pytest.mark.full
 def test_decision_of_a_dependency(operator: Client) -> None:
     workflow = Workflow()
     workflow.add("other", payout)
@@ -165,7 +164,6 @@ def test_decision_of_a_dependency(operator: Client) -> None:
     assert fork_points(operator, ids["independent"]) == ["pay#1", ""]
 
 
-@pytest.mark.full
 def test_jobs_that_cannot_be_checked_count_as_decided(
     operator: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

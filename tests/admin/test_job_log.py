@@ -138,6 +138,7 @@ async def apay(card, amount):
     raise ValueError
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("function", "amount"),
     [

@@ -35,6 +35,7 @@ for_each_case = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.every_case
 @for_each_case
 def test_client_sends_the_released_operation(
     remote_store: RemoteStore,

@@ -214,9 +214,7 @@ def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    "fault", ["succeeded", *(pytest.param(one, marks=pytest.mark.full) for one in (*FAULTS, "failed"))]
-)
+@pytest.mark.parametrize("fault", ["succeeded", *FAULTS, "failed"])
 def test_rotation_repairs_a_change_that_committed_late(sweeper, faults, monkeypatch, fault):
     monkeypatch.setattr(sweeps, "MAX_CHANGES", 0)
     faults.age = 1800

@@ -83,6 +83,7 @@ def test_health_reports_problems() -> None:
     assert body["problems"][0].startswith("Queue mail has 1 job due but no workers.")
 
 
+@pytest.mark.every_case
 @pytest.mark.django_db
 @with_urls
 @pytest.mark.parametrize("url", ["/health/", "/metrics/", "/closed/"])

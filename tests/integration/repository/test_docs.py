@@ -22,6 +22,7 @@ from tests.prerequisites import ROOT
 DOCS = ROOT / "docs"
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("page", sorted(generate.PAGES))
 def test_generated_page_is_up_to_date(page: str) -> None:
     assert (DOCS / page).read_text(encoding="utf-8") == generate.PAGES[page](), "run: python -m docs.generate"

@@ -266,7 +266,7 @@ def test_monitoring_views_respond(all_poisons: list[int], view: Callable[..., Ht
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("format_", ["text", "json", pytest.param("jsonl", marks=pytest.mark.full)])
+@pytest.mark.parametrize("format_", ["text", "json", "jsonl"])
 def test_reporting_commands_show_every_row(all_poisons: list[int], format_: str) -> None:
     reports = [
         ["belay_jobs", "list", "--limit", "1000"],
