@@ -25,6 +25,7 @@ AFFECTED_SUITES = {
     "docs/how-to/model-clients.md": "slow projects",
     "docs/how-to/*": "projects",
     "docs/patterns/*": "projects browser",
+    "docs/tutorial/*": "processes",
     "docs/*": "",
     "example_project/*": "processes",
     "soak/*": "slow processes platforms",

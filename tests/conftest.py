@@ -118,7 +118,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)  # after pytest-django has ordered the tests, and before xdist reports them
 def pytest_collection_finish(session: pytest.Session) -> None:
-    session.items.sort(key=lambda item: item.nodeid != LONGEST_TEST)
+    session.items.sort(key=lambda item: (item.nodeid != LONGEST_TEST, not item.get_closest_marker("process")))
 
 
 @pytest.hookimpl(wrapper=True)

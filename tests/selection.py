@@ -56,9 +56,8 @@ STORE_MARKERS = {
     ("tests/",): {"remote": "slow", "recovering": "full"},
 }
 
-API = "tests/integration/api/"
 #: Without --full, these tests run only on the journal, which is faster, and the others only on PostgreSQL.
-ON_JOURNAL = (API, "tests/integration/contrib/test_pydantic_ai.py")
+API = "tests/integration/api/"
 #: The exceptions to both rules.
 ON_BOTH_BACKENDS = (
     *QUICK_MODULES,
@@ -76,7 +75,6 @@ ON_BOTH_BACKENDS = (
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",
     f"{API}test_recovery_model.py::test_deployment_never_moves_money",
-    f"{API}test_replacement.py",
     f"{API}test_serial.py",
     f"{API}test_tasks_backend.py::test_partition_reads_the_tasks_argument",
     f"{API}test_transactions.py",
@@ -86,7 +84,7 @@ ON_BOTH_BACKENDS = (
     "tests/integration/worker/test_order_of_commits.py",
 )
 
-#: It starts first, so that the other tests run beside it.
+#: It starts first, followed by the other process tests, so that the rest run beside them.
 LONGEST_TEST = "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written"
 #: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
 PROCESS_FIXTURES = {"browser", "example", "project", "ready", "start_worker"}
@@ -148,7 +146,7 @@ def runs_without_full(item: pytest.Function, backend: str) -> bool:
         return False
     if item.nodeid.startswith(ON_BOTH_BACKENDS):
         return True
-    if item.nodeid.startswith(ON_JOURNAL) and not needs_postgres(item):
+    if item.nodeid.startswith(API) and not needs_postgres(item):
         return backend == "journal"
     return backend == "postgres"
 

@@ -20,7 +20,7 @@ from tests.app import jobs
 from tests.behaviour.operations import claim_under_limits
 from tests.integration.manual_worker import claim, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.full]
 
 
 class RefundForm(forms.Form):

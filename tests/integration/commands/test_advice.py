@@ -24,7 +24,7 @@ from tests.integration.commands.test_show import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 def start(function, **options):

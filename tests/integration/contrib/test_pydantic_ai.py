@@ -43,7 +43,7 @@ from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCance
 from django_belay.steps import current_async_context, current_context, current_step
 from django_belay.testing import drain, override_belay
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock"), pytest.mark.full]
 
 
 PROGRAMS: list[Callable[[], Any]] = []
