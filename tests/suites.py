@@ -17,7 +17,7 @@ SUITES = {
     # These tests often wait for processes and timers, so they can outnumber the cores.
     "slow": "-m 'slow and not process' -n 3",
     # Hand these out one at a time, so that no process is left with several long ones.
-    "processes": "-m process -n 3 --dist load --maxschedchunk 1 --ignore=tests/unit --ignore=tests/behaviour",
+    "processes": "-m process -n 3 --dist load --maxschedchunk 1",
     "journal": """--belay-storage=journal tests/integration tests/admin -n 3
         --ignore=tests/integration/repository
         --ignore=tests/integration/testing/test_embedded_postgres.py

@@ -406,7 +406,7 @@ def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool
 
 @pytest.mark.usefixtures("empty_registry")
 @pytest.mark.parametrize(
-    ("options", "example"),
+    ("options", "hint"),
     [
         ({"unique": "order_id"}, "lambda order_id: f'a.main:{order_id}'"),
         ({"unique": Unique("order_id", within="1h")}, "lambda order_id:"),
@@ -421,11 +421,11 @@ def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool
         ({"unique": True, "serial": "order-{order_id}".format}, None),
     ],
 )
-def test_constant_key_that_names_a_parameter(options: dict[str, Any], example: str | None) -> None:
+def test_constant_key_that_names_a_parameter(options: dict[str, Any], hint: str | None) -> None:
     main = job(kind="a.main", **options)(lambda ctx, order_id, shop=None: None)
     main.using(partition_key="order_id")  # This key may be data.
     message = check_settings().get("belay.W043")
-    assert message is None if example is None else message and example in message.hint
+    assert message is None if hint is None else message and hint in message.hint
 
 
 @pytest.mark.usefixtures("empty_registry")
