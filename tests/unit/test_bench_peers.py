@@ -101,7 +101,7 @@ def test_readme_gives_the_rate_of_the_bridge_beside_its_claim() -> None:
     }
     original = readme.PATH.read_text("utf-8")
     text = " ".join(readme.render(make_results({"bridge": cases}), original).split())
-    assert "after one more setting. A short task" in text
+    assert "after one more setting. At concurrency 10, a short task" in text
     assert (
         "0.70 times the rate of Celery with local servers, and at 1.20 times with servers 2 ms away." in text
     )

@@ -26,7 +26,8 @@ def render(results: Results, readme: str) -> str:
 
 def _describe_bridge(results: Results) -> str:
     claim = "[Existing Celery tasks](docs/how-to/migrating.md) run unchanged, without a broker, after one more setting."
-    suffix = f"{PERSISTENT}, concurrency {max(BRIDGE_CONCURRENCY)}"
+    concurrency = max(BRIDGE_CONCURRENCY)
+    suffix = f"{PERSISTENT}, concurrency {concurrency}"
     rates = [
         results.values("bridge", system.name + distance + suffix, "rate")
         for distance in ("", DISTANT)
@@ -36,7 +37,8 @@ def _describe_bridge(results: Results) -> str:
         return claim
     near, near_celery, far, far_celery = map(statistics.median, rates)
     return (
-        f"{claim} A short task [ran](docs/internals/performance.md#celery-tasks-on-the-bridge) at "
+        f"{claim} At concurrency {concurrency}, a short task "
+        "[ran](docs/internals/performance.md#celery-tasks-on-the-bridge) at "
         f"{near / near_celery:.2f} times the rate of Celery with local servers, and at {far / far_celery:.2f} times "
         f"with servers {DISTANCE_MS} ms away."
     )
