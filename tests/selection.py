@@ -84,7 +84,7 @@ ON_BOTH_BACKENDS = (
     "tests/integration/worker/test_order_of_commits.py",
 )
 
-#: It starts first, followed by the other process tests, so that the rest run beside them.
+#: It starts first, followed by the other process tests, so that the short tests run beside them.
 LONGEST_TEST = "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written"
 #: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
 PROCESS_FIXTURES = {"browser", "example", "project", "ready", "start_worker"}
