@@ -28,7 +28,7 @@ from tests.admin.helpers import act, confirm, finish_action, insert, make_failed
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, storage
 
-pytestmark = [pytest.mark.django_db, pytest.mark.full]
+pytestmark = pytest.mark.django_db
 
 FAILED = Failed(error={"error": "boom"})
 LimitBatches = Callable[..., None]

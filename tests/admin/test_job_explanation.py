@@ -30,7 +30,7 @@ from tests.admin.test_timeline import read_timeline
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, storage
 
-pytestmark = [pytest.mark.django_db, pytest.mark.full]
+pytestmark = pytest.mark.django_db
 
 
 def test_failure_names_its_step_and_line(admin_client, viewer):

@@ -92,7 +92,6 @@ def test_answer_is_shown_once_with_plain_values(admin_client, admin_user, viewer
     assert f"admin : Approved request {call}" in text
 
 
-@pytest.mark.full
 def test_approval_is_not_repeated_across_pages(admin_client, admin_user, monkeypatch):
     job_id = refund.enqueue().id
     approve_in_admin(admin_client, admin_user, job_id)

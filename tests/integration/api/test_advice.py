@@ -71,6 +71,7 @@ def list_cases():
                     yield pytest.param(name, after, extent, mode, marks=() if is_usual else pytest.mark.full)
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(("name", "after", "extent", "mode"), list(list_cases()))
 def test_first_advice_is_true(name, after, extent, mode, monkeypatch):
     function, expected = PROGRAMS[name]
