@@ -421,6 +421,8 @@ def test_file_import_reads_common_layouts(site, request, text, encoding):
 
 
 def test_webhook_is_processed_once(site):
+    states = "[job.state for job in client.list_jobs(kind='webhooks.process_event')]"
+    earlier = site(states)  # The site keeps the finished jobs of other tests.
     order = site("Order.objects.create(pk=100).pk")
     event = {"id": "evt_1", "type": "payment.succeeded", "order_id": order, "email": "ann@example.com"}
     site.kill_worker()
@@ -431,7 +433,7 @@ def test_webhook_is_processed_once(site):
     site.wait_for("ann@example.com: Receipt")
     site.wait_until_idle()
     assert site(f"deliver({event})") == 204
-    assert site("[job.state for job in client.list_jobs(kind='webhooks.process_event')]") == ["succeeded"] * 2
+    assert site(states) == ["succeeded", "succeeded", *earlier]
     assert site.requests() == ["ann@example.com: Receipt"]
     assert site(f"Order.objects.get(pk={order}).status") == "paid"
 
