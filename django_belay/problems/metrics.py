@@ -140,9 +140,10 @@ def read_metrics() -> Metrics:
     storage = storage_for_client().storage
     workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
     listed, elixir_queues = schedules.list(), find_elixir_queues()
+    counts = _count_jobs(storage, now)
     return Metrics(
         now=now,
-        queues=read_queues(workers, _count_jobs(storage, now), now),
+        queues=read_queues(workers, counts, now),
         workers=workers,
         schedules=listed,
         missed_runs=_missed_runs(storage, listed, now),
@@ -150,7 +151,7 @@ def read_metrics() -> Metrics:
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
         elixir_queues=elixir_queues,
-        mismatches=find_mismatch_groups(),
+        mismatches=find_mismatch_groups([item.queue for item in counts if item.paused]),
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
         missed_undos=find_missed_undos(),

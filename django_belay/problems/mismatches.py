@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from django.db.models import Count, Exists, Max, Min, OuterRef, Q
@@ -34,17 +35,19 @@ class MismatchGroup:
     restored: int = 0
 
 
-def find_mismatch_groups() -> list[MismatchGroup]:
-    """Return the groups, largest first."""
+def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
+    """Return the groups in the given queues, largest first."""
     jobs = stored_jobs().order_by()
-    totals = jobs.mismatched().values_list("kind", "await_scope")
+    # Frozen and held jobs share an index that starts with the queue. Without one, PostgreSQL may read all of it.
+    frozen = jobs.mismatched().filter(queue__in=queues)
+    totals = frozen.values_list("kind", "await_scope")
     restored = Count("pk", filter=Q(Exists(Step.objects.filter(job_id=OuterRef("pk"), name=GAP))))
     rows = list(totals.annotate(Count("pk"), Min("pk"), Min("queue"), Max("queue"), restored=restored))
     if not rows:
         return []
     examples = jobs.filter(pk__in=[row[3] for row in rows])
     differences = dict(examples.values_list("pk", LastError("errors", part=DIFFERENCE)))
-    held_up = count_held_up(jobs, jobs.mismatched())
+    held_up = count_held_up(jobs, frozen)
     groups = (
         MismatchGroup(
             kind=kind,

@@ -6,9 +6,11 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_belay import Workflow, client, current_context, job, step
-from django_belay.contract.outcome import Frozen
+from django_belay.contract.outcome import MISMATCH_SCOPE, Frozen
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.history.step_records import StepRecords
 from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, SpawnChanged, StepMismatch
@@ -476,6 +478,19 @@ def test_middleware_that_wraps_errors():
 def list_problems():
     wait_for_index()
     return [problem for problem in find_problems() if problem.key not in ("no-workers", "index")]
+
+
+@pytest.mark.postgres
+def test_problems_search_only_the_queues_that_have_frozen_jobs():
+    def list_searches():
+        with CaptureQueriesContext(connection) as queries:
+            find_problems()
+        return [query["sql"] for query in queries if MISMATCH_SCOPE in query["sql"]]
+
+    start(buy, kind="programs.second")
+    assert list_searches() == []
+    break_job(queue="mail")
+    assert {"\"queue\" IN ('mail')" in sql for sql in list_searches()} == {True}
 
 
 def test_problems_are_grouped_by_kind_and_difference_and_end_with_the_freeze():
