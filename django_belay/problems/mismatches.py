@@ -38,7 +38,8 @@ class MismatchGroup:
 def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
     """Return the groups in the given queues, largest first."""
     jobs = stored_jobs().order_by()
-    # Frozen and held jobs share an index that starts with the queue. Without one, PostgreSQL may read all of it.
+    # Frozen and held jobs share an index that starts with the queue. PostgreSQL may read all of it
+    # unless the query names the queues.
     frozen = jobs.mismatched().filter(queue__in=queues)
     totals = frozen.values_list("kind", "await_scope")
     restored = Count("pk", filter=Q(Exists(Step.objects.filter(job_id=OuterRef("pk"), name=GAP))))
