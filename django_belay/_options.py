@@ -54,6 +54,7 @@ class CodeOptions(TypedDict, total=False):
     wait_in_place: Duration | None
     isolation: Literal["thread", "process"] | Isolation
     on_failure: str | JobFunction[..., Any] | None
+    freeze_on_error: bool | None
 
 
 class DecoratorOptions(RowOptions, CodeOptions, total=False):
@@ -281,4 +282,5 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "isolation": _check_isolation,
     "encrypted": _check_flag,
     "on_failure": _check_kind,
+    "freeze_on_error": lambda label, value: None if value is None else _check_flag(label, value),
 }

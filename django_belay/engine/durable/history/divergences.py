@@ -23,6 +23,7 @@ class Divergences:
     Attributes:
         is_strict: Whether a divergence fails the job. A read-only replay only collects them.
         freezes: Whether a mismatch freezes the job instead of failing it.
+        freezes_on_error: Whether the job has ``FREEZE_ON_ERROR``, from the setting or its own option.
         difference: The first divergence that other code could avoid, without its cure.
     """
 
@@ -30,6 +31,8 @@ class Divergences:
         self._run, self._services, self._is_read_only = run, services, is_read_only
         self.is_strict = bool(services.options.strict_replay) and not is_read_only
         self.freezes = self.is_strict and services.options.strict_replay == "freeze"
+        override = run.definition.options.freeze_on_error
+        self.freezes_on_error = services.options.freeze_on_error if override is None else override
         self.difference: str | None = None
         self.found: list[str] = []
         self._reports: list[Report] = []
