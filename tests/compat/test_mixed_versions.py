@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.compat.previous import MissingCommit, extract
 from tests.compat.scenario import PREVIOUS_RELEASE
 from tests.integration.workers import owner_pid, stop_owner
 from tests.prerequisites import ROOT, missing_tool
@@ -65,13 +66,10 @@ FINISH = """
 
 @pytest.fixture
 def previous_source(tmp_path_factory, pytestconfig):
-    command = ["git", "archive", PREVIOUS_RELEASE, "django_belay"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        missing_tool(pytestconfig, f"The Git history lacks {PREVIOUS_RELEASE}.")
-    source = tmp_path_factory.mktemp("previous")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
-    return source
+    try:
+        return extract(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous"))
+    except MissingCommit as error:
+        missing_tool(pytestconfig, str(error))
 
 
 @pytest.mark.parametrize("storage", ["journal"])
