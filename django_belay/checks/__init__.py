@@ -62,7 +62,8 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
     messages += _check_sqlite_transactions(config)
     messages += _check_dotted_paths(config)
     messages += check_call('BELAY["BACKOFF"]', config.backoff, "attempt")
-    messages += _check_alerts(config.alerts)
+    if not config.has_default_alerts:
+        messages += _check_alerts(config.alerts)
     for definition in registry:
         messages += _check_job(definition, config)
     messages += _check_steps(config)
@@ -93,6 +94,23 @@ def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
     from django_belay.checks._journal import check_deployment
 
     return list(check_deployment(config.journal, is_default=config.is_default_journal))
+
+
+@checks.register("belay", deploy=True)
+def check_default_alerts(**_: Any) -> list[checks.CheckMessage]:
+    """Check the alerts that ``DEFAULTS`` turns on, for ``check --deploy``. Development doesn't need them."""
+    config, _problems = conf.read(getattr(settings, "BELAY", {}))
+    if not config.has_default_alerts:
+        return []
+    if config.alerts is not None:
+        return list(_check_alerts(config.alerts))
+    if config.has_signals:
+        reason, remedy = "ADMINS is empty", 'Set ADMINS, or a "HANDLER" in BELAY["ALERTS"].'
+    else:
+        reason, remedy = 'the journal has the "strict" profile', "Use the health view instead."
+    message = f"Nobody gets alerts about problems with jobs, because {reason}."
+    hint = f'{remedy} To do without alerts, set BELAY["ALERTS"] to False.'
+    return [checks.Warning(message, hint=hint, id="belay.W031")]
 
 
 @checks.register(checks.Tags.urls)
@@ -275,7 +293,7 @@ def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMes
     if alerts is not None and alerts.site_url is None:
         yield checks.Warning(
             "The links in alerts have no host, because ALLOWED_HOSTS has no domain name.",
-            hint='Set BELAY["ALERTS"]["SITE_URL"] to an address such as "https://shop.example.org".',
+            hint='Set "SITE_URL" in BELAY["ALERTS"], as in {"SITE_URL": "https://shop.example.org"}.',
             id="belay.W032",
         )
 

@@ -31,6 +31,7 @@ from django_belay.conf._celery import (
     CelerySettings,
     read_celery,
 )
+from django_belay.conf._defaults import apply_defaults, read_defaults
 from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits
@@ -143,9 +144,15 @@ class Settings(BaseSettings):
     autodiscover_tasks: bool
     celery: CelerySettings | None
     alerts: AlertSettings | None
+    has_default_alerts: bool  # ALERTS comes from DEFAULTS, so ``alerts`` is None if none can be sent.
+
+    @property
+    def has_signals(self) -> bool:
+        """Whether the storage backend can store signals."""
+        return self.journal is None or self.journal.profile != "strict"
 
 
-KEYS = ("STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
+KEYS = ("DEFAULTS", "STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
 
 
 @lru_cache(maxsize=1)
@@ -175,6 +182,8 @@ def _clear_caches(*, setting: str, **_: Any) -> None:
         poke_policy.cache_clear()
         meta_sources.cache_clear()
         clock.cache_clear()
+    elif setting == "ADMINS":
+        get.cache_clear()
 
 
 setting_changed.connect(_clear_caches, dispatch_uid="django_belay.conf")
@@ -262,6 +271,9 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     """Parse a ``BELAY`` value. Return the settings and a list of all problems found."""
     root = Section.root(raw)
     root.reject_unknown_keys(KEYS)
+    table = read_defaults(root)
+    has_default_alerts = "ALERTS" in table and "ALERTS" not in root.values
+    root.values = apply_defaults(root.values, table)
     storage = root.section("STORAGE")
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
@@ -285,10 +297,13 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         celery=celery,
         alerts=read_alerts(root),
+        has_default_alerts=has_default_alerts,
         **root.read(BaseSettings, **defaults),
     )
     _check_intervals(root, config)
-    if config.alerts and config.journal and config.journal.profile == "strict":
+    if has_default_alerts and not (settings.ADMINS and config.has_signals):
+        config = replace(config, alerts=None)
+    if config.alerts and not config.has_signals:
         root.reject(
             "ALERTS", 'needs signals, which the "strict" profile lacks', "Use the health view instead."
         )
