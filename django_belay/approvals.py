@@ -38,7 +38,7 @@ from django_belay.records.erasure import ERASED
 from django_belay.records.reserved import ANSWER, REQUEST
 from django_belay.records.step_history import Header, read_value, unwrap
 from django_belay.records.wait_record import parse_utc_timestamp
-from django_belay.steps import require_attempt, require_step, step
+from django_belay.steps import current_step, require_attempt, step
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.writes import Answer
 
@@ -189,7 +189,7 @@ class _Request:
         self._prompt, self._timeout, self._form = prompt, as_timeout(timeout), form
         if form is not None or initial:
             _check_form(form)
-        self.attempt, self._call = require_attempt(), require_step().name
+        self.attempt, self._call = require_attempt(), current_step().name
         self._sequence = self.attempt.calls.sequence
         self._deadline: datetime | None = None
         self.answer: JSON = None
@@ -285,7 +285,7 @@ def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None, initial: 
             except (InvalidAnswer, AttributeError, TypeError):
                 problem = "the form data is invalid"
     worker_log.warning(
-        "Job %s ignored an answer to %r: %s.", job.id, require_step().name, problem, extra=job_log_fields(job)
+        "Job %s ignored an answer to %r: %s.", job.id, current_step().name, problem, extra=job_log_fields(job)
     )
     return None
 

@@ -253,18 +253,12 @@ async def _await_in(sequence: CallSequence, function: Callable[[], Any]) -> Any:
 def current_step() -> StepInfo:
     """Return the innermost running ``@step`` call. Raise ``ConfigurationError`` if there is none.
 
-    In a job, the call's idempotency key is recorded before it is returned, which takes one write.
+    In a job, the call's idempotency key is recorded when it is first read, which takes one write.
     """
-    running = require_step()
-    return StepInfo(name=running.name, attempt=running.attempt, idempotency_key=running.get_key())
-
-
-def require_step() -> RunningStep:
-    """Like ``current_step()``, for callers that don't need the key."""
     sequence = current_sequence.get()
     if sequence is None or sequence.step is None:
         raise ConfigurationError("current_step() must be called from a @step function.")
-    return sequence.step
+    return sequence.step.create_info()
 
 
 def current_context() -> JobContext:
@@ -288,7 +282,7 @@ def patched(name: str) -> bool:
     """Return whether the job should run the new branch of a code change.
 
     The result is false if an earlier run got past this point. Starting a later step counts if that step has an undo or
-    called ``current_step()``, and can count if it is async and its run was cut off. The result is true otherwise, and
+    read its idempotency key, and can count if it is async and its run was cut off. The result is true otherwise, and
     outside a job. It is recorded once per job, or once per call of the enclosing step.
     """
     check_step_name(name)

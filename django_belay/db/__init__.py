@@ -153,6 +153,12 @@ def storage_for_drain() -> AbstractContextManager[Storage]:
     return _load("postgres").storage_for_drain()  # type: ignore[no-any-return]
 
 
+def can_write(storage: Storage) -> bool:
+    """Return false if a storage from ``storage_for_drain()`` shares a transaction that rejects writes."""
+    session: Any = getattr(storage, "session", None)
+    return not hasattr(session, "can_write") or bool(session.can_write())
+
+
 def storage_for_worker(
     *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
 ) -> Storage:

@@ -35,6 +35,11 @@ class SharedSession(DjangoSession):
     def connection(self) -> BaseDatabaseWrapper:
         return self._connection
 
+    def can_write(self) -> bool:
+        """Return false while the job is in a transaction that has failed or is read-only."""
+        with self._lock:
+            return not self.has_failed() and not super()._run("is_transaction_read_only", None)[0][0]
+
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
         with self._lock:

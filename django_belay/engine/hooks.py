@@ -66,6 +66,7 @@ class Hooks:
         watch_block: Follows the end of the calling thread's ``atomic()`` blocks. See ``WatchBlock``.
         describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
         connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
+        can_write: Whether the storage can be written to now. Under ``drain()``, it may share the job's transaction.
     """
 
     before_job: Callable[[], None] | None = None
@@ -85,6 +86,7 @@ class Hooks:
     set_position: Callable[[int], None] = lambda _: None
     before_process: Callable[[socket.socket], None] = lambda _: None
     connections_need_reset: Callable[[], bool] | None = None
+    can_write: Callable[[], bool] = lambda: True
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
     watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
     is_sensitive: Callable[[Callable[..., Any], str], bool] = lambda *_: False

@@ -18,7 +18,7 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
-from django_belay.db import after_insert_hooks, storage_for_drain
+from django_belay.db import after_insert_hooks, can_write, storage_for_drain
 from django_belay.engine.clock import Clock
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
@@ -211,7 +211,9 @@ class _Drain:
                 new_argument_wait=timedelta(0),
                 strict_replay=options.strict_replay or interrupt,
             ),
-            hooks=replace(signal_hooks(), attempt_failed=self._record_error),
+            hooks=replace(
+                signal_hooks(), attempt_failed=self._record_error, can_write=lambda: can_write(storage)
+            ),
             skips_backoffs=True,
             crash_test=self._interruptions if interrupt else None,
         )

@@ -21,7 +21,7 @@ from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.durations import Duration
-from django_belay.steps import require_attempt, require_step, step
+from django_belay.steps import current_step, require_attempt, step
 
 
 class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
@@ -99,7 +99,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
 
 def _start(user_prompt: object, deps: object) -> str:
     """Return the name of an agent run. As a step, this numbers the run and checks its arguments."""
-    return require_step().name
+    return current_step().name
 
 
 async def _astart(user_prompt: object, deps: object) -> str:

@@ -39,7 +39,7 @@ from django_belay.engine.durable.arguments.fingerprints import context_types
 from django_belay.engine.durable.calls.step_retries import expected_errors
 from django_belay.exceptions import Interrupt
 from django_belay.parsing.durations import Duration
-from django_belay.steps import require_attempt, require_step, step
+from django_belay.steps import current_step, require_attempt, step
 
 # Pydantic accepts a configuration for a list of dataclasses, but not for a single one.
 _RESULTS = TypeAdapter(list[ToolReturn], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
@@ -119,7 +119,7 @@ class _RecordedToolset(WrapperToolset[Any]):
     ) -> Any:
         @step(name=name, max_attempts=1)
         async def call() -> JSON:
-            tool_round.running.append(require_step().name)  # A long name loses the agent run's prefix.
+            tool_round.running.append(current_step().name)  # A long name loses the agent run's prefix.
             # Parallel calls share the run's usage, so count this call's part in a copy.
             before, usage = copy(ctx.usage), copy(ctx.usage)
             try:

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import IntegrityError, connection, transaction
 
 from django_belay import apatched, client, current_context, current_step, patched, step
 from django_belay.engine.durable.calls import keys
@@ -187,6 +187,28 @@ def test_guard_is_true_after_a_task_that_has_abandoned_a_call():
     assert (finish(handle), handle.result()) == ("succeeded", True)
 
 
+@pytest.mark.parametrize("field", ["attempt", "name", "idempotency_key"])
+@pytest.mark.parametrize("state", ["usable", "failed", pytest.param("read-only", marks=pytest.mark.postgres)])
+@pytest.mark.every_case
+def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state, field):
+    @step
+    def upload():
+        info = current_step()
+        with transaction.atomic():
+            if state == "read-only":
+                connection.cursor().execute("SET TRANSACTION READ ONLY")
+            if state == "failed":
+                with suppress(IntegrityError):
+                    Group.objects.bulk_create([Group(name="red"), Group(name="red")])
+            done.append(getattr(info, field))
+            raise ConnectionError
+
+    handle = start(lambda: upload())
+    assert (len(done), "ConnectionError" in last_error(handle)) == (1, True)
+    deploy(lambda: patched("fix"))
+    assert (finish(handle), handle.result()) == ("succeeded", field != "idempotency_key")
+
+
 @pytest.mark.parametrize("failure", ["error", "timeout"])
 @pytest.mark.parametrize("asks", [(False,), (True,), (True, False), (False, True)], ids=str)
 def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks, failure):
@@ -195,7 +217,7 @@ def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks
     @step
     async def fetch(token):
         if attempts.pop(0):
-            current_step()
+            assert current_step().idempotency_key
         if failure == "timeout":
             timeouts[-1].reschedule(0)
             await asyncio.Event().wait()

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Generator, Hashable, Iterator
 from contextvars import ContextVar, Token
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
@@ -19,8 +19,21 @@ from django_belay.records.step_history import Header, join_path
 from django_belay.registry import JobOptions
 
 
+class _LazyKey:
+    """Fills the empty slot ``idempotency_key`` when it is first read, be it by ``repr()``, ``asdict()`` or a copy."""
+
+    __slots__ = ("_get_key",)
+
+    if not TYPE_CHECKING:  # A type checker would accept any attribute.
+
+        def __getattr__(self, name: str) -> str:
+            if name == "idempotency_key":
+                object.__setattr__(self, name, self._get_key())
+            return object.__getattribute__(self, name)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepInfo:
+class StepInfo(_LazyKey):
     """The running call of a ``@step`` function.
 
     Attributes:
@@ -45,6 +58,13 @@ class RunningStep:
     #: The exceptions that the steps inside this attempt have raised.
     nested_errors: list[BaseException] = field(default_factory=list)
     options: JobOptions | None = None
+
+    def create_info(self) -> StepInfo:
+        """Return a ``StepInfo`` that requests the key only if it is read."""
+        info = object.__new__(StepInfo)
+        for name, value in ("name", self.name), ("attempt", self.attempt), ("_get_key", self.get_key):
+            object.__setattr__(info, name, value)
+        return info
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)

@@ -184,7 +184,7 @@ class StepCall:
         while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
-        self._has_lost_key = False
+        self._has_lost_key = self._is_in_function = self._owes_key_record = False
         # The name of the key record that was stored before this attempt, until the attempt asks for its key.
         self._unused_record: str | None = None
         self._attempt_started_s = 0.0
@@ -256,8 +256,10 @@ class StepCall:
         def body() -> Any:
             started_at, value = self._services.clock.now(), None
             try:
+                self._is_in_function = True
                 value = function()
             finally:
+                self._is_in_function = False
                 self._note_effects(value)
             self._note_return(started_at)
             sequence.unawaited.check()
@@ -278,7 +280,7 @@ class StepCall:
                     self._store_key_in_advance()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
-            self._mark_key_unused()
+            self._settle_key()
             self._retry(error)
             raise
         finally:
@@ -331,8 +333,10 @@ class StepCall:
         async def body() -> Any:
             started_at, value = self._services.clock.now(), None
             try:
+                self._is_in_function = True
                 value = await function()
             finally:
+                self._is_in_function = False
                 self._note_effects(value)
             self._note_return(started_at)
             sequence.unawaited.check()
@@ -356,8 +360,8 @@ class StepCall:
                 keys.asks_on_loop.setdefault(self._definition.identifier, False)
                 return self._decode(value)
         except (Exception, asyncio.CancelledError) as error:
-            if self._unused_record:
-                await call(self._mark_key_unused)
+            if self._unused_record or self._owes_key_record:
+                await call(self._settle_key)
             if isinstance(error, Exception):
                 await call(partial(self._retry, error))
             raise
@@ -453,7 +457,17 @@ class StepCall:
         )
 
     def _get_key(self) -> str:
-        """Return the call's idempotency key, once a later run is sure to find it."""
+        """Return the call's idempotency key, once a later run is sure to find it.
+
+        A test may keep a ``StepInfo`` and read it after the run. The call can no longer use the key then.
+        """
+        if not self._run.has_ended:
+            self._record_key()
+        elif self._is_in_function and not self._calls.keys.is_stored(self._key_record):
+            raise LeaseLost  # The function has outlived its run, as after a timeout that it ignored.
+        return keys.format_key(self._attempt.job, self._key_record.key_name)
+
+    def _record_key(self) -> None:
         self._unused_record = None
         self._check_key()
         if find_running_loop() is None:
@@ -463,7 +477,6 @@ class StepCall:
             # A step that was not expected to ask blocks the loop here. Its later calls in this process don't.
             if self._must_store_key():
                 keys.call_off_loop(self._store_key, self._services.hooks)
-        return keys.format_key(self._attempt.job, self._key_record.key_name)
 
     def _check_key(self) -> None:
         """Report a call that has moved and lost its key. If mismatches freeze jobs, withhold the new key."""
@@ -493,13 +506,18 @@ class StepCall:
         if not self._must_store_key():
             return None
         with self._run.uninterrupted():
+            self._owes_key_record = not self._services.hooks.can_write()
+            if self._owes_key_record:
+                return None
             return self._calls.keys.store(self._key_record, self._outer.parents)
 
     def _store_key_in_advance(self) -> None:
         self._unused_record = self._store_key()
 
-    def _mark_key_unused(self) -> None:
-        """After a failed attempt that did not ask for its key, keep the record from making ``patched()`` false."""
+    def _settle_key(self) -> None:
+        """After a failed attempt, make the key's record count if and only if the key was read."""
+        if self._owes_key_record:
+            self._store_key()
         name, self._unused_record = self._unused_record, None
         if name and self._run.is_active:
             with suppress(LeaseLost, Unavailable), self._run.uninterrupted():  # Keep the step's own error.
