@@ -31,6 +31,7 @@ AFFECTED_SUITES = {
     "soak/*": "slow processes platforms",
     "tests/browser/*": "browser",
     "tests/celery/*": "celery",
+    "tests/compat/previous_tests/*": "slow",
     "tests/compat/*": "processes",
     "tests/platforms/*": "platforms",
     "tests/projects/*": "processes projects celery",

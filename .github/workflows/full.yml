@@ -16,11 +16,11 @@ jobs:
     container:
       image: node:22-bookworm
       options: --init --shm-size=1g
-    timeout-minutes: 240
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # One test runs the previous release.
+          fetch-depth: 0  # Some tests run earlier releases, and one lane runs the previous release's tests.
       - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run --full

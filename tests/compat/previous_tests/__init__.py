@@ -1,0 +1,1 @@
+"""Run the previous release's own tests against the working tree's package."""
