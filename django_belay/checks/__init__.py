@@ -104,12 +104,10 @@ def check_default_alerts(**_: Any) -> list[checks.CheckMessage]:
         return []
     if config.alerts is not None:
         return list(_check_alerts(config.alerts))
-    if config.has_signals:
-        reason, remedy = "ADMINS is empty", 'Set ADMINS, or a "HANDLER" in BELAY["ALERTS"].'
-    else:
-        reason, remedy = 'the journal has the "strict" profile', "Use the health view instead."
-    message = f"Nobody gets alerts about problems with jobs, because {reason}."
-    hint = f'{remedy} To do without alerts, set BELAY["ALERTS"] to False.'
+    message = "Nobody gets alerts about problems with jobs, because ADMINS is empty."
+    hint = (
+        'Set ADMINS, or a "HANDLER" in BELAY["ALERTS"]. To do without alerts, set BELAY["ALERTS"] to False.'
+    )
     return [checks.Warning(message, hint=hint, id="belay.W031")]
 
 

@@ -144,12 +144,7 @@ class Settings(BaseSettings):
     autodiscover_tasks: bool
     celery: CelerySettings | None
     alerts: AlertSettings | None
-    has_default_alerts: bool  # ALERTS comes from DEFAULTS, so ``alerts`` is None if none can be sent.
-
-    @property
-    def has_signals(self) -> bool:
-        """Whether the storage backend can store signals."""
-        return self.journal is None or self.journal.profile != "strict"
+    has_default_alerts: bool  # ALERTS comes from DEFAULTS, so ``alerts`` is None without ADMINS.
 
 
 KEYS = ("DEFAULTS", "STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
@@ -272,21 +267,26 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     root = Section.root(raw)
     root.reject_unknown_keys(KEYS)
     table = read_defaults(root)
-    has_default_alerts = "ALERTS" in table and "ALERTS" not in root.values
-    root.values = apply_defaults(root.values, table)
     storage = root.section("STORAGE")
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
     backend = JOURNAL if is_default_journal else _read_backend(storage)
     queues, celery = _read_queues(root), read_celery(root)
+    postgres = _read_options(storage, PostgresOptions) if backend == POSTGRES else PostgresOptions()
+    journal = _read_journal(storage) if backend == JOURNAL else None
+    is_strict = journal is not None and journal.profile == "strict"
+    if is_strict:
+        table = {}  # That profile has no steps, frozen jobs, stored logs or alerts.
+    has_default_alerts = "ALERTS" in table and "ALERTS" not in root.values
+    root.values = apply_defaults(root.values, table)
     defaults: dict[str, Any] = {"node_name": socket.gethostname() or "node"}
     if celery:
         max_bytes = MAX_MESSAGE_BYTES if backend == POSTGRES else MAX_JOURNAL_MESSAGE_BYTES
         defaults |= {"shutdown_grace_s": SHUTDOWN_GRACE_S, "max_input_bytes": max_bytes}
     config = Settings(
         backend=backend,
-        postgres=_read_options(storage, PostgresOptions) if backend == POSTGRES else PostgresOptions(),
-        journal=_read_journal(storage) if backend == JOURNAL else None,
+        postgres=postgres,
+        journal=journal,
         is_default_journal=is_default_journal,
         queues=queues,
         named_queues=frozenset(queues if "QUEUES" in root.values else ()),
@@ -296,14 +296,12 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         partitions={name: one.limits.partition for name, one in queues.items() if one.limits.partition},
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         celery=celery,
-        alerts=read_alerts(root),
+        alerts=None if has_default_alerts and not settings.ADMINS else read_alerts(root),
         has_default_alerts=has_default_alerts,
         **root.read(BaseSettings, **defaults),
     )
     _check_intervals(root, config)
-    if has_default_alerts and not (settings.ADMINS and config.has_signals):
-        config = replace(config, alerts=None)
-    if config.alerts and not config.has_signals:
+    if config.alerts and is_strict:
         root.reject(
             "ALERTS", 'needs signals, which the "strict" profile lacks', "Use the health view instead."
         )

@@ -11,7 +11,6 @@ from django.core.checks import run_checks
 from django.test import override_settings
 
 from django_belay import conf
-from django_belay.checks import check_default_alerts
 from django_belay.conf._defaults import TABLES
 from django_belay.testing import override_belay
 
@@ -150,8 +149,5 @@ def test_explicit_alerts_are_on_without_admins(alerts: object, expected: list[st
 
 
 @override_settings(ADMINS=ADMINS)
-def test_default_alerts_are_off_on_a_strict_journal() -> None:
-    with override_settings(BELAY={"DEFAULTS": "1.4", "STORAGE": STRICT_JOURNAL}):
-        assert conf.get().alerts is None
-        [warning] = check_default_alerts()
-    assert 'the "strict" profile' in warning.msg
+def test_strict_journal_gets_no_feature_that_it_lacks() -> None:
+    assert read(DEFAULTS="1.4", STORAGE=STRICT_JOURNAL) == read(STORAGE=STRICT_JOURNAL)
