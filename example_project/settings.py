@@ -86,10 +86,8 @@ USE_TZ = True
 TIME_ZONE = "UTC"  # Matches the timestamps that the belay commands print.
 
 BELAY: dict[str, Any] = {
+    "DEFAULTS": "1.4",
     "QUEUES": {"default": 4, "index": 4, "ai": {"limit": 4, "global_limit": 6}},
-    "STRICT_REPLAY": "freeze",
-    "JOB_LOGS": True,
-    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
     # These intervals are short so that the demo quickly reclaims the jobs of the worker it kills.
     "LEASE_TTL": 3,
     "SWEEP_INTERVAL": 1,

@@ -4,7 +4,7 @@
 - Other ``python`` blocks and ``sh`` blocks run in order, in one shell process that has the names of ``shop/jobs.py``.
 - ``console`` blocks show commands that run forever or need another program. ``test_docs.py`` checks their syntax.
 
-The project has the recommended settings. Its ``shop`` app stands for the reader's code: a test writes the models and
+The project has the README's settings. Its ``shop`` app stands for the reader's code: a test writes the models and
 services that its page uses.
 """
 

@@ -283,8 +283,6 @@ def test_changing_code(guide):
     """
     files = {"shop/steps.py": make_steps("charge", "check_fraud")}
     guide.open("changing-code.md", files=files, jobs=RESEARCH_STEPS + dedent(jobs), worker=False)
-    with (project.path / "settings.py").open("a") as file:
-        file.write('\nBELAY["STRICT_REPLAY"] = "freeze"\n')
     source = (project.path / "shop/jobs.py").read_text()
     last_call = "    charge(order_id)\n"
     guarded = source.replace("fulfill(order_id", "fulfill(ctx, order_id")

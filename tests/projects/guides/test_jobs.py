@@ -133,7 +133,7 @@ def test_retries(guide):
         variants = [fulfill.using(max_attempts=attempts) for attempts in (4, 20, 1)]
     """)
     assert guide("[count_calls(one) for one in variants]") == [6, 22, 1]
-    assert guide("[count_calls(one, STEP_DEFAULTS={}) for one in variants]") == [4, 20, 1]
+    assert guide("[count_calls(one, DEFAULTS=None) for one in variants]") == [4, 20, 1]
     assert guide("count_calls(step_gives_up), count_calls(job_gives_up)") == [4, 1]
 
     guide.execute("""

@@ -163,7 +163,7 @@ def test_commands(guide, project):
         @job
         def export(customer=""): ...
 
-        @job(max_attempts=1)
+        @job(give_up_on=ValueError)
         def abort(ctx, customer):
             ctx.on_abort(forget, customer)
             raise ValueError
