@@ -18,7 +18,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
-from django_belay.contract.state import is_terminal
+from django_belay.contract.state import format_state, is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.attempt import Attempt
@@ -434,7 +434,7 @@ def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None
     records = {record.name: record for record in steps}
     calls = [name.removeprefix(REQUEST) for name in records if name.startswith(REQUEST)]
     if not calls:
-        return f": it has not asked for one, and its state is {job.state}"
+        return f": it has not asked for one, and its state is {format_state(job.state)}"
     call = calls[-1] if request_id is None else request_id
     if call not in calls:
         return f" {call!r}. Its latest request is {calls[-1]!r}"

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack, cast
 
 from django_belay import conf
 from django_belay._api import control, enqueue, messages
@@ -47,7 +47,7 @@ from django_belay._options import OF_THE_ROW, RowOptions, merge_options
 from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
-from django_belay.contract.state import STATES, State
+from django_belay.contract.state import FROZEN, STATES, State, to_stored_state
 from django_belay.contract.validation import check_name, check_number, check_text
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
@@ -296,7 +296,7 @@ def find(address: int | str) -> JobHandle | None:
 def list_jobs(
     *,
     ids: Collection[int | str] | None = None,
-    states: Collection[State] | None = None,
+    states: Collection[State | Literal["frozen"]] | None = None,
     queue: str | None = None,
     kind: str | None = None,
     workflow_id: str | None = None,
@@ -309,7 +309,7 @@ def list_jobs(
 
     Args:
         ids: Only jobs with one of these IDs.
-        states: Only jobs in one of these states.
+        states: Only jobs in one of these states. ``frozen`` means ``paused``.
         queue: Only jobs in this queue.
         kind: Only jobs of this kind.
         workflow_id: Only members of this workflow or batch.
@@ -329,18 +329,20 @@ def list_jobs(
 
 
 def check_filter(jobs: JobFilter) -> JobFilter:
-    """Validate a filter, and return it with integer IDs and an aware ``since``."""
+    """Validate a filter, and return it with integer IDs, stored states and an aware ``since``."""
     if isinstance(jobs.ids, str) and jobs.ids:  # Each digit would count as an ID.
         raise InvalidInput(f"must be a list of job IDs, got {jobs.ids!r:.60}.", path="ids")
     ids = None if jobs.ids is None else [check_id(job_id) for job_id in jobs.ids]
     parent_id = None if jobs.parent_id is None else check_id(jobs.parent_id)
     before_id = check_id(jobs.before_id) if isinstance(jobs.before_id, str) else jobs.before_id
     since = jobs.since
-    unknown = [state for state in jobs.states or () if state not in STATES]
+    unknown = [state for state in jobs.states or () if to_stored_state(state) not in STATES]
     if unknown:
         raise InvalidInput(
             f"unknown state {', '.join(map(repr, unknown))}. Choose from {', '.join(STATES)}.", path="states"
         )
+    if FROZEN in (jobs.states or ()):
+        jobs = replace(jobs, states=cast(list[State], list(map(to_stored_state, jobs.states or ()))))
     for name in ("queue", "kind", "workflow_id"):
         if (text := getattr(jobs, name)) is not None:
             jobs = replace(jobs, **{name: check_text(name, text)})  # type: ignore[arg-type]

@@ -14,6 +14,8 @@ from typing import Any, ClassVar, Final, NoReturn, Self
 
 from django.apps import apps
 from django.db import IntegrityError, models
+from django.db.models.functions import Cast
+from django.db.models.lookups import Exact
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
 from django.utils.translation import gettext_lazy as _
@@ -31,7 +33,7 @@ from django_belay.deferred import Deferred, EngineCallback
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
-from django_belay.queries.last_error import IsUnresolved, LastErrorTime
+from django_belay.queries.last_error import IsUnresolved, LastError, LastErrorTime
 from django_belay.queries.retrying import MayRetry, is_retrying_step
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
@@ -106,7 +108,7 @@ class JobState(models.TextChoices):
     RUNNING = "running", pgettext_lazy("job state", "running")
     AWAITING = "awaiting", pgettext_lazy("job state", "awaiting")
     HELD = "held", pgettext_lazy("job state", "held")
-    PAUSED = "paused", pgettext_lazy("job state", "paused")
+    PAUSED = "paused", pgettext_lazy("job state", "frozen")
     SUCCEEDED = "succeeded", pgettext_lazy("job state", "succeeded")
     FAILED = "failed", pgettext_lazy("job state", "failed")
     CANCELLED = "cancelled", pgettext_lazy("job state", "cancelled")
@@ -122,13 +124,22 @@ def recovered_condition() -> models.Q:
     return models.Q(models.Exists(progress))
 
 
+def unfrozen_condition(*, is_running: bool = False) -> models.Q:
+    """Return the condition for jobs whose last error froze them, and that have not failed since.
+
+    A freeze gives its attempt back, so the job's next attempt has the number of that error.
+    """
+    number = Cast(models.F("attempt") + (0 if is_running else 1), models.TextField())
+    return models.Q(Exact(LastError("errors", part="attempt"), number))
+
+
 def retrying_condition(now: datetime | None = None) -> models.Q:
     """Return the condition for jobs that are not yet due after a failed attempt of their own or of a step.
 
     The condition uses no index. To search all jobs, combine it with ``MayRetry``.
     """
     is_delayed = models.Q(state="ready", ready_at__gt=now or conf.clock().now())
-    has_failed = models.Q(attempt__gt=0) & ~recovered_condition()
+    has_failed = models.Q(attempt__gt=0) & ~recovered_condition() & ~unfrozen_condition()
     # CASE tests the cheap conditions first, and keeps the planner from reading the index of all ready jobs.
     is_retrying = models.When(is_delayed & (has_failed | is_retrying_step()), then=True)
     return models.Q(models.Case(is_retrying, default=False))

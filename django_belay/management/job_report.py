@@ -12,6 +12,7 @@ from django_belay.contract.job import Event
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.money import format_amount, to_dollars
 from django_belay.contract.names import is_reserved, job_scope
+from django_belay.contract.state import format_state
 from django_belay.db import storage_for_client
 from django_belay.explanation.advice import Advice
 from django_belay.explanation.errors import get_errors, get_last_error
@@ -34,7 +35,7 @@ def format_report(row: JobRow, steps: Sequence[StepRecord], events: Sequence[Eve
     """Yield the lines that describe a job, escaped for a terminal."""
     facts = JobFacts.of_row(row, has_steps=bool(steps), with_payloads=True)
     status = StatusSummary(facts, Style())
-    yield printable(f"Job {row.id} ({row.kind}): {facts.job.display_state}")
+    yield printable(f"Job {row.id} ({row.kind}): {format_state(facts.job.display_state)}")
     messages = status.get_messages()
     if error := facts.step_error or get_last_error(facts.job):
         messages.insert(1, f"Last error: {_summarize_error(error)}")
@@ -79,11 +80,14 @@ def _list_details(facts: JobFacts) -> Iterator[tuple[str, object]]:
         )
     yield "Enqueued", Style().timestamp(job.inserted_at, facts.now)
     yield "Parent", job.parent_id
-    yield "Child jobs", ", ".join(f"{counts[state]} {state}" for state in sorted(counts, key=get_urgency))
+    yield (
+        "Child jobs",
+        ", ".join(f"{counts[state]} {format_state(state)}" for state in sorted(counts, key=get_urgency)),
+    )
     yield "Workflow", job.workflow_id
     yield "Name in workflow", job.wf_name
     for member in facts.pending_dependencies:
-        yield "Waiting for", f"job {member.pk} ({member.wf_name}): {get_display_state(member)}"
+        yield "Waiting for", f"job {member.pk} ({member.wf_name}): {format_state(get_display_state(member))}"
     yield "Waiting for", facts.turn_holder_id and f"job {facts.turn_holder_id}"
     yield "Schedule", job.cron_name
     yield "Unique key", None if is_reserved(job.unique_key or "") else job.unique_key

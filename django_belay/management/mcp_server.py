@@ -24,7 +24,7 @@ from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.state import State
+from django_belay.contract.state import State, to_stored_state
 from django_belay.exceptions import BelayError
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.status import StatusSummary
@@ -134,7 +134,7 @@ class Tools:
 
     def list_jobs(
         self,
-        state: State | Literal["retrying"] | None = None,
+        state: State | Literal["frozen", "retrying"] | None = None,
         queue: str | None = None,
         kind: str | None = None,
         exception: str | None = None,
@@ -143,7 +143,7 @@ class Tools:
         before_id: JobId | None = None,
         limit: Annotated[int, Field(ge=1, le=MAX_ROWS)] = 50,
     ) -> str:
-        """List jobs, newest first. For the next page, pass the last ID as before_id.
+        """List jobs, newest first. For the next page, pass the last ID as before_id. A frozen job has the state paused.
 
         To list a failure group, pass its kind, exception and location, and the state failed or retrying.
         search finds text in the arguments, last error, kind or queue. As name=value, such as order_id=4711, it
@@ -161,7 +161,12 @@ class Tools:
             self.require("view_job_payload")
             jobs = filter_terms(jobs, parse_terms(search))
         client.check_filter(client.JobFilter(queue=queue, kind=kind))  # Validates the names.
-        filters = {"state": state, "queue": queue, "kind": kind, "pk__lt": before_id}
+        filters = {
+            "state": state and to_stored_state(state),
+            "queue": queue,
+            "kind": kind,
+            "pk__lt": before_id,
+        }
         jobs = jobs.filter(**{name: value for name, value in filters.items() if value is not None})
         return output.dump({"jobs": list(jobs.values(*_SUMMARY_FIELDS)[:limit])})
 

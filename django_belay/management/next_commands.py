@@ -9,6 +9,7 @@ from django_belay import approvals
 from django_belay._api.fork import prepare_fork
 from django_belay._platform import processes
 from django_belay.contract.money import Budget, format_amount, to_dollars
+from django_belay.contract.state import format_state
 from django_belay.exceptions import BelayError
 from django_belay.explanation.advice import Advice, Suggestion
 from django_belay.explanation.facts import JobFacts, is_over_budget
@@ -75,7 +76,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
         case "open_children":
             children = facts.failed_descendants or facts.jobs.children_of(job.pk).incomplete().only("state")
             for child in children[:3]:
-                yield f"Show a child job ({child.state}).", f"belay_jobs show {child.pk}"
+                yield f"Show a child job ({format_state(child.state)}).", f"belay_jobs show {child.pk}"
         case "open_workflow":
             yield (
                 "List the jobs of its workflow.",

@@ -6,7 +6,7 @@ import os
 import sys
 
 from django_belay import conf, db
-from django_belay.contract.state import INCOMPLETE
+from django_belay.contract.state import INCOMPLETE, format_state
 from django_belay.exceptions import BelayError, SchemaError
 from django_belay.storage.base import JobFilter
 
@@ -24,7 +24,7 @@ def report(*, is_flush: bool) -> None:
         if is_flush and db.storage_for_client().storage.list_jobs(JobFilter(states=INCOMPLETE), limit=1):
             sys.stderr.write(
                 "Unfinished background jobs were not flushed, and could change new rows that reuse old IDs. "
-                f"To cancel them, run 'manage.py belay_jobs cancel --state {','.join(sorted(INCOMPLETE))}'.\n"
+                f"To cancel them, run 'manage.py belay_jobs cancel --state {','.join(sorted(map(format_state, INCOMPLETE)))}'.\n"
             )
     except SchemaError:
         pass  # There are no job tables.

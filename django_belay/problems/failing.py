@@ -11,7 +11,7 @@ from django.db.models import Case, Count, Max, Min, When
 from django_belay._api.timezones import to_aware
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
-from django_belay.models import recovered_condition
+from django_belay.models import recovered_condition, unfrozen_condition
 from django_belay.queries.last_error import IsUnresolved
 from django_belay.queries.retrying import MayRetryStep, StepRetry
 from django_belay.registry import registry
@@ -63,7 +63,9 @@ def find_failing_kinds() -> list[FailingKind]:
         jobs = jobs.filter(IsUnresolved("errors"))
     # Jobs that are due or running count too, or the problem would end whenever they are tried again.
     waiting = list(jobs.retrying(EARLIEST).values_list("pk", "kind", "queue", "attempt")[:MAX_EXAMINED])
-    retried = jobs.running().filter(~recovered_condition(), attempt__gt=MIN_ATTEMPTS)
+    retried = jobs.running().filter(
+        ~recovered_condition(), ~unfrozen_condition(is_running=True), attempt__gt=MIN_ATTEMPTS
+    )
     running = retried.values_list("pk", "kind", "queue", "attempt")
     step_attempt = Case(
         When(state__in=("ready", "running", "awaiting"), then=StepRetry("pk", part="attempt"))

@@ -45,3 +45,19 @@ def test_job_page_advises_resuming_first(admin_client):
         "Cancelling it runs its compensations",
     )  # fmt: skip
     assert buttons(admin_client, handle.id)[0] == ["Unfreeze", "Cancel"]
+
+
+def test_pages_say_frozen(admin_client):
+    handle = frozen.break_job()
+    jobs = reverse("admin:belay_job_changelist")
+    for url in (
+        f"{jobs}?state=paused",
+        f"{jobs}?state=frozen",
+        reverse("admin:belay_job_change", args=[handle.id]),
+        reverse("admin:belay_overview"),
+    ):
+        text = page_text(admin_client.get(url)).partition("All columns")[0].lower()
+        assert ("frozen" in text, "paused" in text, "programs.main" in text) == (True, False, True), url
+    assert [job.pk for job in admin_client.get(f"{jobs}?state=frozen").context["cl"].result_list] == [
+        handle.id
+    ]

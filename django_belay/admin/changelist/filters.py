@@ -22,7 +22,7 @@ from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import parse_digits
-from django_belay.contract.state import INCOMPLETE
+from django_belay.contract.state import INCOMPLETE, to_stored_state
 from django_belay.failures import error_condition
 from django_belay.models import Cron, JobState, retrying_condition
 from django_belay.registry import registry
@@ -93,6 +93,10 @@ class StateFilter(ChoiceFilter):
     title = _("state")
     parameter = "state"
     is_open = True
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.value = to_stored_state(self.value)
 
     def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         return [

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
+from django_belay.contract.state import format_state
 from django_belay.management import arguments, job_options, output
 
 
@@ -39,5 +40,5 @@ class Command(output.PrintingCommand):
                 "--run-after", options["run_after"], unit=timedelta(seconds=1)
             )
         job = client.enqueue_job(options["kind"], input, foreign=options["foreign"], **overrides)
-        text = f"{job.id} {job.state}{' duplicate' if job.duplicate else ''}"
+        text = f"{job.id} {format_state(job.state)}{' duplicate' if job.duplicate else ''}"
         self.write(text, {"id": job.id, "state": job.state, "duplicate": job.duplicate})

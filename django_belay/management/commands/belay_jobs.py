@@ -16,7 +16,7 @@ from django_belay._api.fork import prepare_fork
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
-from django_belay.contract.state import STATES
+from django_belay.contract.state import FROZEN, STATES, format_state, to_stored_state
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.explanation.facts import JobFacts
@@ -297,7 +297,8 @@ class _Result(NamedTuple):
         return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
 
     def as_text(self, action: str) -> str:
-        return f"Job {self.id}: {action} {self.status}{f': {self.reason}' if self.reason else ''}"
+        reason = f"state is {FROZEN}" if self.reason == "state is paused" else self.reason
+        return f"Job {self.id}: {action} {self.status}{f': {reason}' if reason else ''}"
 
 
 def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Result]:
@@ -367,8 +368,8 @@ def _add_filters(parser: CommandParser) -> None:
     arguments.add_list(
         parser,
         "--state",
-        choices=(*STATES, RETRYING),
-        help="Only jobs in this state. retrying means ready jobs that are backing off after an error.",
+        choices=(*STATES, FROZEN, RETRYING),
+        help="Only jobs in this state. frozen and paused are the same. retrying means ready jobs that are backing off after an error.",
     )
     arguments.add_list(parser, "--queue", help="Only jobs in this queue.")
     arguments.add_list(parser, "--kind", help="Only jobs of this kind.")
@@ -418,6 +419,7 @@ def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[st
 
 
 def _group_states(states: Sequence[str] | None) -> list[Sequence[str] | None]:
+    states = states and list(map(to_stored_state, states))
     if not states or RETRYING not in states:
         return [states]
     stored = [state for state in states if state != RETRYING]
@@ -473,7 +475,7 @@ def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: in
 def _row(job: Any) -> tuple[Any, ...]:
     attempt = format_attempts(job.kind, job.attempt, job.max_attempts)
     return (
-        job.id, job.state, job.kind, job.queue, job.priority, attempt, job.inserted_at, job.ready_at,
+        job.id, format_state(job.state), job.kind, job.queue, job.priority, attempt, job.inserted_at, job.ready_at,
         _last_error(job.errors),
     )  # fmt: skip
 

@@ -8,6 +8,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
 from django_belay.contract.admission import Rate
+from django_belay.contract.state import format_state
 from django_belay.failures import stats_with_retrying, stored_jobs
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
@@ -36,7 +37,7 @@ class Command(output.PrintingCommand):
         "Shows current problems, job counts by queue and state, recently seen worker processes, and storage "
         "statistics. A worker process is reported as stuck if it is alive but has stopped polling for jobs. "
         "The command also shows the busiest keys of partitioned queues, and the use of each limit in RATES. "
-        "In JSON, the scheduled count includes the retrying jobs."
+        "In JSON, the scheduled count includes the retrying jobs, and the frozen count is named paused."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -78,7 +79,8 @@ class Command(output.PrintingCommand):
             self.stdout.write("" if problems else "No problems detected.\n\n")
             rows = [[_format_cell(queue, name) for name in COLUMNS] for queue in queues]
             if rows:
-                output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
+                labels = [format_state(name).replace("_", " ") for name in COLUMNS]
+                output.write_table(self.stdout, labels, rows)
             else:
                 self.stdout.write("No unfinished or failed jobs. Use 'belay_jobs list' to see all jobs.")
             self._write_keys(busiest)

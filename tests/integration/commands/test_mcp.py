@@ -262,3 +262,13 @@ def test_every_retry_of_an_undone_job_points_to_the_advice(capsys: pytest.Captur
     [onward, _fork] = call("get_job", job_id=job_id)["advice"]["commands"]
     assert onward["command"] == f"python manage.py belay_jobs retry {job_id} --after-compensations"
     assert call("retry_jobs", job_ids=[job_id], after_compensations=True, children=True)["jobs"][0]["done"]
+
+
+@pytest.mark.parametrize("name", ["frozen", "paused"])
+def test_frozen_jobs_are_listed_under_both_names(name: str) -> None:
+    create_user("view_job")
+    frozen, _ = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
+    frozen.freeze()
+    assert [(one["id"], one["state"]) for one in call("list_jobs", state=name)["jobs"]] == [
+        (frozen.id, "paused")
+    ]
