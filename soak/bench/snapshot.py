@@ -37,7 +37,6 @@ OPTIONS = {
         "fair": {**PARTITIONED, "fair": True},
     },
     "RATES": {"bench": "100/s"},
-    "JOB_LOGS": True,
     "SWEEP_INTERVAL": 3600,  # Sweeps are measured apart, because their share depends on the rate of jobs.
 }
 TABLES = ("belay_jobs", "belay_steps", "belay_events", "belay_signals", "belay_rate")

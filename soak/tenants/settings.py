@@ -1,4 +1,4 @@
-"""The recommended settings, with a fair queue and the API's rate limit."""
+"""The benchmarks' settings, which select ``DEFAULTS``, with a fair queue and the API's rate limit."""
 
 import json
 import os
@@ -16,9 +16,6 @@ SOAK_RATE = SOAK_OPTIONS.rate * (RAISE_FACTOR if os.environ.get("SOAK_RELEASE") 
 INSTALLED_APPS = ["django_belay", "soak.tenants"]
 BELAY |= {
     "QUEUES": {"default": {"limit": SOAK_OPTIONS.slots, "partition": ("input", "tenant"), "fair": True}},
-    "STRICT_REPLAY": "freeze",
-    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
-    "JOB_LOGS": True,
     "RATES": {"api": {"allowed": SOAK_RATE, "period": SOAK_OPTIONS.period, "per_key": SOAK_OPTIONS.per_key}},
     "LEASE_TTL": SOAK_OPTIONS.lease,
 }

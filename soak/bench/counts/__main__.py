@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from soak.bench.counts.measure import Counts, build_clock, measure
-from soak.bench.counts.workloads import RECOMMENDED, WORKLOADS
+from soak.bench.counts.workloads import SETTINGS_OF_1_3, WORKLOADS
 from soak.bench.peers import servers
 from soak.bench.peers.deployment import Testbed
 from soak.bench.peers.environments import install, output
@@ -54,7 +54,8 @@ def main() -> None:
     args = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     baselines = [baseline for name in args.names if (baseline := WORKLOADS[name].baseline)]
-    settings = RECOMMENDED | args.settings
+    has_defaults = (args.source / "django_belay/conf/_defaults.py").exists()
+    settings = args.settings if has_defaults else SETTINGS_OF_1_3 | args.settings
     workloads = {name: WORKLOADS[name].with_settings(settings) for name in [*baselines, *args.names]}
     systems = [workload.case.system for workload in workloads.values()]
     interpreters = {

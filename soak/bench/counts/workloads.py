@@ -9,8 +9,9 @@ from typing import Any
 from soak.bench.peers.deployment import Case
 from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DRIVERS, System
 
-#: The README's settings. A case supplies ``QUEUES``.
-RECOMMENDED = {
+#: What the README of 1.3 has in place of ``DEFAULTS``, which that release rejects.
+SETTINGS_OF_1_3 = {
+    "DEFAULTS": None,
     "STRICT_REPLAY": "freeze",
     "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
     "JOB_LOGS": True,
