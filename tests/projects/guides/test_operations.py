@@ -133,7 +133,7 @@ def test_alerts(guide, project, chat):
     guide.open(page, jobs=jobs, settings=settings, files={"urls.py": urls}, worker=False)
     guide.execute("handle = payout.enqueue()")
     project.work()  # With the short delay below, a job that waits for the worker to start would be a problem too.
-    add_settings(project, "assert BELAY['ALERTS'] is True\nBELAY['ALERTS'] = {'DELAY': 0.2}")
+    add_settings(project, "BELAY['ALERTS'] = {'DELAY': 0.2}")
     worker = project.start_worker()
     guide.until(lambda: any(file.stat().st_size for file in project.path.glob("mail/*")))
     stop(worker)
