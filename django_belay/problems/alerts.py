@@ -53,7 +53,7 @@ class Alert:
     Attributes:
         subject: A summary in one line.
         text: The whole message as plain text, with links to the admin.
-        new: The problems that began.
+        new: The problems that began or got worse.
         resolved: The problems that ended, as they were announced.
     """
 
@@ -146,10 +146,9 @@ class Watcher:
             self._send(build_alert(new, resolved, self._options.site_url))
         except Exception:
             logger.exception("Could not send an alert. Trying again in %g s.", self._options.delay_s)
-            for entry in due.values():
-                entry.changed_at = conf.clock().now().timestamp()
+            tracker.postpone(due, conf.clock().now().timestamp())
             return False
-        tracker.mark_announced(due)
+        tracker.mark_announced(due, new)
         return True
 
     def _send(self, alert: Alert) -> None:

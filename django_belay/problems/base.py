@@ -40,6 +40,7 @@ class Problem:
         links: The admin pages that show more.
         queue: The queue that is affected, if there is only one.
         last_failure: When a job last failed, if the problem is about failing jobs.
+        last_incident: When the problem last gained a job that failed permanently, froze or diverged, if it has any.
     """
 
     key: str
@@ -48,6 +49,7 @@ class Problem:
     links: tuple[Link, ...] = ()
     queue: str | None = None
     last_failure: datetime | None = None
+    last_incident: datetime | None = None
 
     def as_dict(self) -> dict[str, str | None]:
         """Return the key, level, text and queue."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Final, NamedTuple
 
 from django.db.models import BooleanField
 
+from django_belay._api.timezones import to_aware
 from django_belay.failures import stored_jobs
 from django_belay.models import Signal
 from django_belay.queries.last_error import ColumnFunc, LastError
@@ -43,22 +45,32 @@ class KindMissedUndos(NamedTuple):
     listed: Sequence[MissedUndo]
     others: int
     has_more: bool
+    last_aborted: datetime | None = None
 
 
 def find_missed_undos() -> list[KindMissedUndos]:
     """Return the missed undos of the jobs that have neither succeeded since nor been dismissed."""
     jobs = stored_jobs().filter(HasMissedUndos("pk", scope=MISSED_UNDOS_SCOPE)).exclude(state="succeeded")
     jobs = jobs.alias(dismissed=LastError("errors", part="dismissed")).filter(dismissed="")
-    rows = list(jobs.order_by("pk").values_list("kind", "pk", "state")[:MAX_EXAMINED])
+    rows = list(jobs.order_by("pk").values_list("kind", "pk", "state", "finished_at")[:MAX_EXAMINED])
     kinds: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-    for kind, job_id, state in rows:
+    last_aborted: dict[str, datetime] = {}
+    for kind, job_id, state, finished_at in rows:
         kinds[kind].append((job_id, state))
+        if aborted_at := finished_at and to_aware(finished_at):
+            last_aborted[kind] = max(aborted_at, last_aborted.get(kind, aborted_at))
     names = [str(job_id) for found in kinds.values() for job_id, _ in found[:MAX_LISTED]]
     signals = Signal.objects.using(jobs.db).filter(scope=MISSED_UNDOS_SCOPE, name__in=names)
     reports = {name: decode_reports(payload) for name, payload in signals.values_list("name", "payload")}
     has_more = len(rows) == MAX_EXAMINED
     return [
-        KindMissedUndos(kind, list(_describe(found[:MAX_LISTED], reports)), len(found[MAX_LISTED:]), has_more)
+        KindMissedUndos(
+            kind,
+            list(_describe(found[:MAX_LISTED], reports)),
+            len(found[MAX_LISTED:]),
+            has_more,
+            last_aborted.get(kind),
+        )
         for kind, found in sorted(kinds.items())
     ]
 

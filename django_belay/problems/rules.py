@@ -187,7 +187,8 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         link = Link(_("View failures"), "failure_changelist", query={"kind": item.kind})
         last_failure = metrics.now if item.keeps_retrying else item.last_failure
         queue = min(item.queues) if len(item.queues) == 1 else None
-        yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, last_failure)
+        key = f"failing:{item.kind}"
+        yield Problem(key, "warning", message, (link,), queue, last_failure, last_incident=item.last_failure)
 
 
 def _missed_undos(metrics: Metrics) -> Iterator[Problem]:
@@ -219,7 +220,8 @@ def _missed_undos(metrics: Metrics) -> Iterator[Problem]:
                 "kind": _name(item.kind),
             }
             link = Link(_("View jobs"), "job_changelist", query={"kind": item.kind})
-            yield Problem(f"diverged:{item.kind}:more", "warning", message, (link,))
+            key = f"diverged:{item.kind}:more"
+            yield Problem(key, "warning", message, (link,), last_incident=item.last_aborted)
 
 
 def _diverged(metrics: Metrics) -> Iterator[Problem]:
@@ -242,7 +244,8 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                     "argument": argument,
                 }
                 link = Link(_("View job"), "job_change", (str(job_id),))
-                yield Problem(f"diverged:{report.name}", "warning", message, (link,))
+                key = f"diverged:{report.name}"
+                yield Problem(key, "warning", message, (link,), last_incident=report.inserted_at)
 
 
 def _unknown_kinds(metrics: Metrics) -> Iterator[Problem]:

@@ -18,10 +18,11 @@ from django.utils import translation
 
 from django_belay import bulk, client, conf
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Failed
+from django_belay.contract.outcome import Failed, Frozen, Retried
 from django_belay.exceptions import Unavailable
 from django_belay.problems import Problem, alerts
 from django_belay.problems.tracker import Tracker
+from django_belay.records.reserved import ALERTS_SCOPE, DIVERGED_SCOPE
 from django_belay.storage.base import Ack, NodeRow
 from tests.integration.manual_worker import claim, storage
 from tests.integration.workers import eventually
@@ -54,13 +55,24 @@ class Cluster:
             self.clock.advance(30)
         return [alert.subject for alert in sent[before:]]
 
-    def fail(self, kind="shop.payout", count=1):
+    def fail(self, kind="shop.payout", count=1, outcome=None):
         now = self.clock.now()
         storage().insert_jobs([NewJob(kind=kind, input={"name": "Jane Doe"}) for _ in range(count)], now=now)
         for job in claim(take=count, now=now):
-            storage().ack(
-                Ack(lease=Lease.from_job(job), outcome=Failed(error={"error": "Jane Doe"})), now=now
-            )
+            outcome = outcome or Failed(error={"error": "Jane Doe"})
+            storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=now)
+
+    def retry(self):
+        """Leave enough jobs retrying to be a problem."""
+        later = self.clock.now() + timedelta(days=1)
+        self.fail(count=10, outcome=Retried(ready_at=later, error={"error": "Jane Doe"}))
+
+    def freeze(self, difference):
+        self.fail(outcome=Frozen(error={"error": "Jane Doe", "difference": difference}))
+
+    def restart(self):
+        self.watchers[0].role.release()
+        self.watchers.reverse()
 
 
 @pytest.fixture
@@ -114,6 +126,120 @@ def test_old_failure_does_not_hide_the_next_outage(cluster):
     assert cluster.run(90) == []
     cluster.fail(count=3)
     assert cluster.run(150) == ["Warning: 4 shop.payout jobs failed."]
+
+
+RETRYING = "10 shop.payout jobs are retrying after errors."
+
+
+def test_final_failures_are_announced_once_after_retries_were(cluster):
+    cluster.retry()
+    assert cluster.run(90) == [f"Warning: {RETRYING}"]
+    cluster.fail()
+    assert cluster.run(30) == []
+    cluster.restart()
+    assert cluster.run(60) == [f"Warning: 1 shop.payout job failed. {RETRYING}"]
+    assert [problem.key for alert in sent for problem in alert.new] == ["failing:shop.payout"] * 2
+    cluster.fail()
+    cluster.restart()
+    assert cluster.run(150) == []
+    dismiss_all()
+    assert list(bulk.cancel(bulk.where(states=["ready"])))
+    assert cluster.run(90) == ["Resolved: 1 shop.payout job failed."]
+    assert storage().find_signal([ALERTS_SCOPE], "seen").payload == []
+
+
+def test_old_failure_does_not_hide_final_failures_after_retries(cluster):
+    cluster.fail()
+    cluster.clock.advance(timedelta(hours=2))
+    cluster.retry()
+    assert cluster.run(90) == [f"Warning: 1 shop.payout job failed. {RETRYING}"]
+    cluster.fail()
+    assert cluster.run(150) == [f"Warning: 2 shop.payout jobs failed. {RETRYING}"]
+
+
+def test_final_failures_among_retries_follow_the_delay(cluster):
+    cluster.retry()
+    cluster.run(90)
+    for lasts_s, is_gone_s, expected in [(60, 30, 0), (90, 60, 1), (90, 90, 0), (90, 0, 1)]:
+        cluster.fail()
+        assert len(cluster.run(lasts_s)) == expected
+        dismiss_all()
+        assert cluster.run(is_gone_s) == []
+
+
+def test_unsent_alert_about_final_failures_is_sent_after_a_delay(cluster, monkeypatch, caplog):
+    cluster.retry()
+    cluster.run(90)
+    cluster.fail()
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.watchers[0], "_handler", lambda alert: 1 / 0)
+        cluster.run(120)
+    assert caplog.text.count("Could not send an alert") == 1
+    assert len(cluster.run(150)) == 1
+
+
+def test_each_group_of_frozen_jobs_is_announced_after_retries_were(cluster):
+    cluster.retry()
+    cluster.run(90)
+    for difference in ("It called 'a'.", "It called 'b'."):
+        cluster.freeze(difference)
+        [subject] = cluster.run(150)
+        assert "1 shop.payout job is frozen" in subject
+        assert difference in sent[-1].text
+
+
+def test_old_divergence_does_not_hide_the_next(cluster):
+    for job_id, gap, expected in [(1, 0, 1), (2, 50, 0), (3, 50, 0), (4, 70, 1)]:
+        cluster.clock.advance(timedelta(minutes=gap))
+        report = {"job": job_id, "text": "It returned early."}
+        storage().write_signal(DIVERGED_SCOPE, "shop.payout", report, now=cluster.clock.now())
+        assert len(cluster.run(90)) == expected
+
+
+#: An entry as release 1.3 stores it. That release rejects other fields.
+OLD_ENTRY = {
+    "level": "warning",
+    "text": "Announced.",
+    "queue": "default",
+    "is_present": True,
+    "is_announced": True,
+    "changed_at": None,
+    "last_failure": None,
+}
+
+
+@pytest.mark.parametrize("fails", ["before", "during", "after"])
+def test_upgrade_announces_only_failures_that_the_earlier_release_did_not_see(cluster, fails):
+    cluster.retry()
+    if fails == "before":
+        cluster.fail()
+    entry = {**OLD_ENTRY, "last_failure": cluster.clock.now().timestamp()}
+    storage().write_signal(ALERTS_SCOPE, "seen", [["failing:shop.payout", entry]], now=cluster.clock.now())
+    cluster.clock.advance(10)
+    if fails == "after":
+        assert cluster.run(90) == []
+    if fails != "before":
+        cluster.fail()
+    assert len(cluster.run(150)) == (fails != "before")
+
+
+def test_earlier_release_can_take_over(cluster):
+    cluster.fail()
+    cluster.run(90)
+    rows = storage().find_signal([ALERTS_SCOPE], "seen").payload
+    assert all(values.keys() == OLD_ENTRY.keys() for _, values in rows)
+    # It would announce the recovery of any other announced key.
+    assert [key for key, values in rows if values["is_announced"]] == ["failing:shop.payout"]
+
+
+def test_level_that_flaps_is_announced_once():
+    tracker, announced = Tracker(delay_s=60), []
+    for index, level in enumerate("wwwewweeeweeeweee"):
+        now = index * 30
+        tracker.observe([Problem("schedule:report", "error" if level == "e" else "warning", "Late.")], now)
+        announced += [(index, entry.level) for entry in tracker.find_due(now).values()]
+        tracker.mark_announced(tracker.find_due(now))
+    assert announced == [(2, "warning"), (8, "error")]
 
 
 def test_warning_that_becomes_an_error_is_announced_again():
