@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from django.db import connections, transaction
 
 from django_belay import conf
 from django_belay._api.control import get_latest
 from django_belay.contract.job import Job, Step
+from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
-from django_belay.engine.durable.replay import Replay, add_earlier_divergences
+from django_belay.db.instances import locate_instance
+from django_belay.engine.durable.replay import Replay, add_earlier_divergences, find_broken_compensation
 from django_belay.engine.durable.replay import replay as replay_job
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.services import Services
+from django_belay.records.compensations import list_compensations
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.registry import registry
 
@@ -26,6 +30,8 @@ def replay(job_id: int | str) -> Replay:
     discarded, and changes to Django databases are rolled back. Other side effects outside steps, such as
     HTTP requests, do happen. The code runs in the calling thread, even with ``isolation="process"``.
 
+    If the job is unfinished, a stored compensation that the code can no longer call is also a divergence.
+
     Raises:
         JobNotFound: The job does not exist.
         UnknownKind: The job's kind is not registered.
@@ -35,7 +41,11 @@ def replay(job_id: int | str) -> Replay:
     """
     job = get_latest(job_id)
     services = build_services()
-    result = replay_records(job, services.storage.get_steps(job.id), services)
+    records = services.storage.get_steps(job.id)
+    result = replay_records(job, records, services)
+    if job.state in INCOMPLETE and (difference := check_compensations(job, records, services)):
+        result.divergences.append(difference)
+        result.difference = result.difference or difference
     add_earlier_divergences(result, services.storage)
     return result
 
@@ -54,6 +64,17 @@ def replay_records(job: Job, records: Sequence[Step], services: Services) -> Rep
     check_input_not_erased(job.id, job.input)
     with _rolled_back():
         return replay_job(job, services, Runner, records)
+
+
+def check_compensations(job: Job, records: Sequence[Step], services: Services) -> str | None:
+    """Return the first difference that a job's cleanup would find, without calling or recording anything."""
+    check_input_not_erased(job.id, job.input)
+    if not list_compensations(records):
+        return None
+    # No row is read, because the release's migrations may not have been applied yet.
+    services = replace(services, hooks=replace(services.hooks, load_instance=locate_instance))
+    with _rolled_back():  # Decoding can run the project's validators.
+        return find_broken_compensation(job, services, records)
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import apps
-from django.db import router
+from django.db import connections, router
 from django.db.models import Model
 
 from django_belay._compat.django_values import is_unsaved
@@ -26,13 +26,22 @@ def describe_instance(instance: Any) -> dict[str, Any]:
     }
 
 
+def locate_instance(reference: dict[str, Any]) -> tuple[type[Model], str, dict[str, Any]]:
+    """Return the model, database and primary key of a reference, without reading its row."""
+    model, database = apps.get_model(reference["model"]), connections[reference["database"]].alias
+    fields = [field for field in model._meta.concrete_fields if field.attname in reference["pk"]]
+    return (
+        model,
+        database,
+        {field.attname: field.to_python(reference["pk"][field.attname]) for field in fields},
+    )
+
+
 def load_instance(reference: dict[str, Any]) -> Model:
     """Return the row as it is now. If it was deleted, return an instance that has only its primary key.
 
     A compensation may itself have deleted the row, and a replay must still get past that call.
     """
-    model, database = apps.get_model(reference["model"]), reference["database"]
-    fields = [field for field in model._meta.concrete_fields if field.attname in reference["pk"]]
-    key = {field.attname: field.to_python(reference["pk"][field.attname]) for field in fields}
+    model, database, key = locate_instance(reference)
     instance: Model | None = model._base_manager.using(database).filter(**key).first()
     return instance or model.from_db(database, list(key), list(key.values()))

@@ -1,16 +1,19 @@
-"""Replay every unfinished job against the current code, for ``belay_replay --unfinished``."""
+"""Check every unfinished job and pending compensation against the current code, for ``belay_replay --unfinished``."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Final
 
-from django_belay._api.replay import build_services, replay_records
-from django_belay.contract.job import Job
+from django_belay._api.replay import build_services, check_compensations, replay_records
+from django_belay.contract.job import Job, Step
 from django_belay.contract.outcome import hash_difference
 from django_belay.contract.state import INCOMPLETE
+from django_belay.engine.durable.cleanup import compensation_job
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.replay import Replay, display_text
 from django_belay.engine.services import Services
@@ -21,11 +24,15 @@ from django_belay.exceptions import (
     PayloadErased,
     UnknownKind,
 )
+from django_belay.records.cleanup import Cancellation, is_compensating
+from django_belay.records.reserved import CLEANUP
 from django_belay.storage.base import JobFilter
 
 PAGE_SIZE: Final = 200
-#: The number of job IDs that a group keeps.
+#: The number of a group's job IDs that the text report shows.
 MAX_EXAMPLES: Final = 5
+#: The number of jobs to read that were aborted while no sweeper was running, and so have no cleanup job yet.
+MAX_ABORTED: Final = 10_000
 
 NOT_STARTED: Final = "not started"
 NO_STEPS: Final = "no recorded steps"
@@ -36,16 +43,26 @@ _UNREGISTERED: Final = "The kind is not registered. If the job was renamed, keep
 
 @dataclass(slots=True, kw_only=True)
 class Group:
-    """The jobs of one kind that have the same first difference. ``examples`` has the IDs of the newest."""
+    """The jobs of one kind that have the same first difference. ``ids`` starts with the newest."""
 
     kind: str
     difference: str
-    count: int = 0
-    examples: list[int] = field(default_factory=list)
+    ids: list[int] = field(default_factory=list)
+
+    @property
+    def count(self) -> int:
+        return len(self.ids)
+
+    @property
+    def examples(self) -> list[int]:
+        return self.ids[:MAX_EXAMPLES]
+
+    def as_json(self) -> dict[str, object]:
+        return {name: getattr(self, name) for name in ("kind", "difference", "count", "examples", "ids")}
 
 
 class ReleaseCheck:
-    """Replays jobs one at a time, and keeps only their totals.
+    """Replays jobs one at a time, and keeps only their totals and the IDs of those that don't match.
 
     Attributes:
         replayed: The number of jobs that were compared with the code.
@@ -68,15 +85,45 @@ class ReleaseCheck:
         return sum(group.count for group in self._groups.values())
 
     def run(self, kinds: Sequence[str], on_progress: Callable[[], None]) -> None:
-        """Check the unfinished jobs of these kinds, or of all kinds if there are none."""
+        """Check the unfinished jobs of these kinds and their cleanups, or of all kinds if there are none."""
+        self._check_aborted(
+            kinds
+        )  # This comes first, because a sweeper may enqueue their cleanup jobs meanwhile.
         unfinished = JobFilter(states=INCOMPLETE)
+        kinds = list(dict.fromkeys([*kinds, *(CLEANUP + kind.removeprefix(CLEANUP) for kind in kinds)]))
         for jobs in [replace(unfinished, kind=kind) for kind in kinds] or [unfinished]:
             for job in self._iter_jobs(jobs):
-                if job.started_at is None:
+                if is_compensating(job) and (difference := self._check_cleanup(job)):
+                    self._count(job, difference)
+                elif job.started_at is None:
                     self.skipped[NOT_STARTED] += 1
                 else:
                     self._check(job)
                 on_progress()
+        for group in self._groups.values():
+            group.ids.sort(reverse=True)
+
+    def _check_aborted(self, kinds: Sequence[str]) -> None:
+        """Check the compensations of the failed and cancelled jobs that have no cleanup job yet."""
+        storage = self._services.storage
+        for job in storage.find_needing_cleanup(since=datetime.fromtimestamp(0, UTC), limit=MAX_ABORTED):
+            if kinds and job.kind not in kinds:
+                continue
+            if difference := self._check_compensations(job, storage.get_steps(job.id)):
+                self._count(job, difference)
+
+    def _check_cleanup(self, cleanup: Job) -> str | None:
+        """Check the compensations that a cleanup job runs. It prepares all of them in each attempt."""
+        storage, abort = self._services.storage, Cancellation.handled_by(cleanup.kind, cleanup.unique_key)
+        with suppress(JobNotFound):
+            if abort and compensation_job.applies(storage, abort, job := storage.get_job(abort.job_id)):
+                return self._check_compensations(job, storage.get_steps(job.id))
+        return None
+
+    def _check_compensations(self, job: Job, records: Sequence[Step]) -> str | None:
+        with suppress(PayloadErased):
+            return check_compensations(job, records, self._services)
+        return None
 
     def _iter_jobs(self, jobs: JobFilter) -> Iterator[Job]:
         while page := self._services.storage.list_jobs(jobs, limit=PAGE_SIZE):
@@ -108,6 +155,14 @@ class ReleaseCheck:
 
     def _find_difference(self, job: Job) -> str | None:
         records = self._services.storage.get_steps(job.id)
+        try:
+            return self._replay(job, records) or self._check_compensations(job, records)
+        except _Skipped:  # A job can store a compensation before its first step.
+            if difference := self._check_compensations(job, records):
+                return difference
+            raise
+
+    def _replay(self, job: Job, records: Sequence[Step]) -> str | None:
         history = History(records)
         if not history.get_last_call():  # Any code matches, and a job without steps would run to its end.
             raise _Skipped(NO_STEPS)
@@ -126,9 +181,7 @@ class ReleaseCheck:
             group = self._groups.setdefault(
                 (job.kind, hash_difference(difference)), Group(kind=job.kind, difference=difference)
             )
-            group.count += 1
-            if len(group.examples) < MAX_EXAMPLES:
-                group.examples.append(job.id)
+            group.ids.append(job.id)
 
 
 class _Skipped(Exception):

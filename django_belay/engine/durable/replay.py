@@ -17,6 +17,8 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.tracebacks import format_traceback
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.cleanup.ownership import list_possible_compensations
+from django_belay.engine.durable.cleanup.resolution import Mismatch, resolve
 from django_belay.engine.durable.history.divergences import list_stored_divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps
@@ -34,6 +36,7 @@ from django_belay.exceptions import (
     Park,
     Snooze,
 )
+from django_belay.records.compensations import get_recorded, get_step_name
 from django_belay.records.reserved import ATTEMPT_STEP, CLEANUP, CLEAR, HIDDEN_STEPS, PATCH, SPAWN
 from django_belay.records.step_history import find_foreign_step, read_header
 from django_belay.storage.base import NewStep, Storage
@@ -176,6 +179,20 @@ def replay(
     result.error, result.trace = (text and mask_secrets(text) for text in (result.error, result.trace))
     _compare(result, job, steps)
     return result
+
+
+def find_broken_compensation(job: Job, services: Services, records: Sequence[Step]) -> str | None:
+    """Prepare each compensation that a job may run, as its cleanup job would, and describe the first that fails."""
+    recorded = get_recorded(records)
+    for declaration in list_possible_compensations(services.storage, job.id, records):
+        try:
+            call = resolve(services, declaration, recorded)
+        except Exception as error:  # Its message may quote the job's data.
+            name = get_step_name(declaration.name)
+            return f"Loading the arguments of the compensation {name!r} raised {type(error).__name__}."
+        if isinstance(call, Mismatch):
+            return call.difference
+    return None
 
 
 def add_earlier_divergences(result: Replay, storage: Storage) -> None:

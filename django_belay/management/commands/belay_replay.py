@@ -3,13 +3,15 @@ from __future__ import annotations
 import json
 import sys
 import time
-from dataclasses import asdict
+from collections.abc import Iterable
+from contextlib import redirect_stdout
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client, parsing
 from django_belay._api import discovery
+from django_belay.contract.state import format_state
 from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
 from django_belay.engine.telemetry import format_count
 from django_belay.management import arguments, output
@@ -29,7 +31,8 @@ NOTICE = (
 class Command(output.PrintingCommand):
     help = (
         "Replays the current code against the step history of one job, or of all unfinished jobs, without "
-        "recording anything. Code outside steps really runs. Exits with status 3 if the code does not match "
+        "recording anything. Code outside steps really runs. Also checks that the code can still call the "
+        "stored compensations of unfinished jobs and cleanups. Exits with status 3 if the code does not match "
         "a history."
     )
 
@@ -41,22 +44,34 @@ class Command(output.PrintingCommand):
             help="Replay every unfinished job that has recorded steps, and group the differences.",
         )
         arguments.add_list(parser, "--kind", help="With --unfinished, only jobs of this kind.")
-        output.add_format(parser, jsonl=False)
+        parser.add_argument(
+            "--format",
+            choices=("text", "json", "ids"),
+            default="text",
+            help="The output format. Defaults to text. ids prints only the ID of each job that does not match, "
+            "one per line, to pass to belay_jobs.",
+        )
 
     def run(self, options: dict[str, Any]) -> None:
         if (options["id"] is None) != options["unfinished"]:
             raise CommandError("Specify either a job ID or --unfinished.")
         if options["kind"] and not options["unfinished"]:
             raise CommandError("--kind requires --unfinished.")
-        discovery.import_request_code()
-        if options["unfinished"]:
-            agrees = self._check_release(_get_kinds(options["kind"]))
-        else:
-            replay = client.replay(options["id"])
-            self._write_report(_format_report(replay), replay_to_json(replay))
-            agrees = replay.agrees
+        # Another command would take a number that a job prints for an ID.
+        with redirect_stdout(sys.stderr if self.format == "ids" else sys.stdout):
+            discovery.import_request_code()
+            if options["unfinished"]:
+                agrees = self._check_release(_get_kinds(options["kind"]))
+            else:
+                agrees = self._check_job(options["id"])
         if not agrees:
             sys.exit(EXIT_MISMATCH)
+
+    def _check_job(self, job_id: int) -> bool:
+        replay = client.replay(job_id)
+        ids = [] if replay.agrees else [replay.job_id]
+        self._write_report(_format_report(replay), replay_to_json(replay), ids)
+        return replay.agrees
 
     def _check_release(self, kinds: list[str]) -> bool:
         check, reported_at = ReleaseCheck(), time.monotonic()
@@ -75,13 +90,15 @@ class Command(output.PrintingCommand):
             "replayed": check.replayed,
             "mismatched": check.mismatched,
             "skipped": dict(check.skipped),
-            "groups": [asdict(group) for group in check.groups],
+            "groups": [group.as_json() for group in check.groups],
         }
-        self._write_report(_format_check(check), data)
+        self._write_report(_format_check(check), data, (pk for group in check.groups for pk in group.ids))
         return not check.mismatched
 
-    def _write_report(self, lines: list[str], data: object) -> None:
-        if self.format == "json":
+    def _write_report(self, lines: list[str], data: object, ids: Iterable[int]) -> None:
+        if self.format == "ids":
+            lines = list(map(str, ids))
+        elif self.format == "json":
             lines = [json.dumps(json.loads(output.dump(data)), indent=2, ensure_ascii=False)]
         for line in lines:
             self.stdout.write(line)
@@ -107,6 +124,8 @@ def _format_check(check: ReleaseCheck) -> list[str]:
         ids = ", ".join(map(str, group.examples)) + (", ..." if group.count > len(group.examples) else "")
         lines.append(f"{output.printable(group.kind)}: {format_count(group.count, 'job')} ({ids})")
         lines.append(f"  {output.printable(group.difference)}")
+    if any(group.count > len(group.examples) for group in check.groups):
+        lines.append("To list every ID, use --format ids.")
     lines += [f"Skipped {format_count(count, 'job')}: {reason}." for reason, count in check.skipped.items()]
     if check.mismatched:
         lines.append(f"The code does not match {check.mismatched} of {format_count(check.replayed, 'job')}.")
@@ -118,7 +137,7 @@ def _format_check(check: ReleaseCheck) -> list[str]:
 
 
 def _format_report(replay: Replay) -> list[str]:
-    lines = [f"Job {replay.job_id} ({output.printable(replay.kind)}), {replay.state}"]
+    lines = [f"Job {replay.job_id} ({output.printable(replay.kind)}), {format_state(replay.state)}"]
     lines.append(f"  read     {_join_names(replay.read) or 'no steps'}")
     lines.append(f"  {replay.ending:<8} {_format_outcome(replay)}")
     if replay.unread:

@@ -144,6 +144,28 @@ def test_text_report_pages_and_progress(monkeypatch):
     assert "So far: 2 replayed, 2 mismatched, 1 skipped." in err
 
 
+def test_every_id_is_available_to_other_commands(monkeypatch, capsys):
+    def prints(ctx):
+        print(999)
+        added(ctx)
+
+    monkeypatch.setattr(release_check, "MAX_EXAMPLES", 2)
+    ids = [start(released).id for _ in range(3)][::-1]
+    matching = start(released, kind="programs.other")
+    assert run("--format", "ids")[:2] == (0, "")
+    deploy(prints)
+    status, out, _ = run("--format", "ids")
+    assert (status, out, capsys.readouterr().out) == (3, "".join(f"{pk}\n" for pk in ids), "")
+    [group] = check()["groups"]
+    assert (group["count"], group["examples"], group["ids"]) == (3, ids[:2], ids)
+    assert "To list every ID, use --format ids." in run()[1]
+    with pytest.raises(SystemExit):
+        call_command("belay_replay", ids[0], "--format", "ids", stdout=(single := StringIO()))
+    assert single.getvalue() == f"{ids[0]}\n"
+    call_command("belay_jobs", "freeze", *out.split(), stdout=StringIO())
+    assert [client.get(pk).state for pk in (*ids, matching.id)] == ["paused"] * 3 + ["awaiting"]
+
+
 def test_code_of_a_job_without_steps_does_not_run():
     def plain():
         done.append("sent")

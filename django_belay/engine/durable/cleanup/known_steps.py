@@ -8,6 +8,7 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.run import current_run
 from django_belay.exceptions import ConfigurationError
 
@@ -21,7 +22,8 @@ _late: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 def is_startup() -> bool:
-    return current_run.get() is None
+    """Return whether the caller is outside any job. A read-only replay has an attempt, but no current run."""
+    return current_run.get() is None and current_attempt.get() is None
 
 
 def register(function: Callable[..., Any], definition: StepDefinition) -> None:

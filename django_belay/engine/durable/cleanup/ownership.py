@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import chain
@@ -33,8 +34,7 @@ def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Ste
         return envelope.decode(storage.put_step(pk, step, now=now).value)
 
     steps = storage.get_steps(job_id)
-    names = [step.name for step in steps]
-    if TO_RUN in names or not any(name.startswith(SHARED) for name in names):
+    if _is_decided(steps):
         return list_owned(steps)
     calls = {identify(step): step.name for step in list_compensations(steps)}
 
@@ -54,6 +54,26 @@ def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Ste
     owned = [calls[identity] for identity in free if put(min(histories), OWNER + identity, job_id) == job_id]
     put(job_id, TO_RUN, owned)
     return list_owned(storage.get_steps(job_id))
+
+
+def list_possible_compensations(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[Step]:
+    """Return what ``take_compensations()`` would if every job that shares them and can be aborted were. Write nothing."""
+    if _is_decided(steps):
+        return list_owned(steps)
+    histories = _read_histories(storage, job_id)
+    lists = merge_lists(chain(*histories.values()))
+    for pk, history in histories.items():
+        with suppress(JobNotFound):
+            if storage.get_job(pk).state != "succeeded":
+                lists.setdefault(f"{RELEASED}{pk}", set(map(identify, list_compensations(history))))
+    held = list_held(lists)
+    return [step for step in list_compensations(steps) if identify(step) not in held]
+
+
+def _is_decided(steps: Sequence[Step]) -> bool:
+    """Return whether a job's own history says which compensations it runs."""
+    names = [step.name for step in steps]
+    return TO_RUN in names or not any(name.startswith(SHARED) for name in names)
 
 
 def _read_histories(storage: Storage, job_id: int) -> dict[int, list[Step]]:

@@ -92,7 +92,8 @@ def declare(
             is_equal = bool(
                 earlier and compensations.decrypt(attempt, read_value(earlier)["arguments"]) == input
             )
-            if is_equal and not is_first and not definition.no_effect_on:
+            has_moved = earlier is not None and read_value(earlier)["module"] != undo.__module__
+            if is_equal and not (is_first or has_moved or definition.no_effect_on):
                 return None
             value: dict[str, Any] = {
                 "module": undo.__module__,

@@ -1,0 +1,63 @@
+"""Turn a stored compensation into a call. The cleanup job makes the call, and the release check only prepares it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from django_belay.contract.encryption import decrypt_if_needed
+from django_belay.contract.job import JSON, Step
+from django_belay.contract.json_value import JsonError
+from django_belay.engine.durable.cleanup import known_steps, stored_arguments
+from django_belay.engine.durable.cleanup.compensations import RESULT
+from django_belay.engine.services import Services
+from django_belay.exceptions import InvalidInput
+from django_belay.inputs.signatures import read_signature
+from django_belay.records.compensations import find_undone_step
+from django_belay.records.step_history import read_value
+
+
+class Call(NamedTuple):
+    step: Callable[..., Any]
+    arguments: dict[str, Any]
+
+
+class Mismatch(NamedTuple):
+    """Why the code cannot run a compensation. Unlike ``error``, ``difference`` contains none of the job's data."""
+
+    error: Exception
+    difference: str
+
+
+def resolve(services: Services, declaration: Step, recorded: Mapping[str, Step]) -> Call | Mismatch:
+    """Find a compensation's step and decode its arguments. ``recorded`` has the results that undos receive."""
+    call = read_value(declaration)
+    step = known_steps.find_step(call["module"], call["step"])
+    if step is None:
+        return _missing(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
+    try:
+        if undone := find_undone_step(declaration.name):
+            return _resolve_undo(services, step, call, recorded.get(undone))
+        input = decrypt_if_needed(call["input"], services.options.encryption_keys)
+        return Call(step, stored_arguments.decode(services, step, input))
+    except (InvalidInput, JsonError) as error:
+        return Mismatch(error, f"The compensation {call['step']!r} no longer accepts its stored arguments.")
+
+
+def _resolve_undo(
+    services: Services, undo: Callable[..., Any], call: Mapping[str, JSON], result: Step | None
+) -> Call | Mismatch:
+    input = decrypt_if_needed(call["arguments"], services.options.encryption_keys)
+    arguments = stored_arguments.decode(services, undo, input, omit=[RESULT])
+    if RESULT in read_signature(undo).parameters:
+        definition = known_steps.find_undone(undo, call["undoes"])
+        if definition is None:
+            return _missing(
+                f"The compensation {call['step']!r} is no longer the undo of a step {call['undoes']!r}."
+            )
+        arguments[RESULT] = None if result is None else definition.codec.decode(read_value(result))
+    return Call(undo, arguments)
+
+
+def _missing(difference: str) -> Mismatch:
+    return Mismatch(LookupError(difference), difference)
