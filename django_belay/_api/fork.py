@@ -19,6 +19,7 @@ from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records import replacement
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
+from django_belay.records.final_work import advise_fork, list_repeated, name_work
 from django_belay.records.fork import cut_history
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
@@ -44,6 +45,10 @@ def insert_fork(
             compensation,
             from_step,
         )
+    if from_step is None:  # The caller has not chosen to repeat this work.
+        for declaration in list_repeated(control.get_steps(job_id), (step.name for step in history)):
+            message = "The fork of job %s repeats %s, whose undo was withdrawn."
+            logger.warning(message, job_id, name_work(declaration))
     if not replace:
         return enqueue.insert_rows([row], conf.clock().now(), history=history)
     state = control.get_row(job_id).state
@@ -141,8 +146,8 @@ def _copy_child_outcomes(job_id: int, steps: Sequence[Step], kept: Sequence[Step
                 check_result_not_erased(child_id, envelope.decode_or_opaque(child.result))
                 yield NewStep(name=name, value=encode_outcome(child))
             else:
+                advice = advise_fork(job_id, steps, "To run new child jobs, fork from that step.")
                 raise InvalidInput(
                     f"Cannot fork job {job_id} after {spawn.name!r} because child job {child_id} "
-                    f"{'has not finished' if child else 'was pruned'}. "
-                    "To run new child jobs, fork from that step."
+                    f"{'has not finished' if child else 'was pruned'}. {advice}"
                 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
 from django.utils.translation import gettext as _
@@ -20,6 +21,7 @@ from . import causes, handled_errors
 from .advice import Advice, Suggestion
 from .errors import MISMATCHES, get_last_error, has_error, needs_code_change
 from .facts import JobFacts, is_over_budget
+from .final_work import repeats_final_work, withhold_forks
 from .gaps import advise_after_restore
 from .style import Style
 from .waits import MAX_LISTED, MAX_NAME_LOOKUPS
@@ -67,6 +69,8 @@ class Recovery:
         again = again._replace(condition="If you have reverted a change to the code")
         recorded, called = self.error.get(MISMATCH) or (None, None)
         fork = self._fork(recorded)
+        if repeats_final_work(self.facts, fork):
+            return self._withhold(Advice([again, fork], needs_change=True), self._describe_revert())
         # Code that takes another branch could skip work in a fork too.
         has_same_call = recorded is not None and recorded == called == fork.point
         if (
@@ -102,6 +106,9 @@ class Recovery:
             )
         return _("Its code or settings must change, because every attempt raises this error.")
 
+    def _describe_revert(self) -> str:
+        return _("Its code must match its step history. If a deployment caused the error, revert the change.")
+
     def _for_unstarted_fork(self) -> Advice | None:
         """Advise on a fork that gave up waiting for its original. Its error says why."""
         if not self.facts.is_unstarted_fork:
@@ -112,7 +119,7 @@ class Recovery:
             if other is None or not original.is_replaced:
                 continue
             if original.may_have_undone(handled_errors.read_steps(other), kept):
-                return Advice([self._fork()])
+                return self._withhold(Advice([self._fork()]))
         return Advice([Suggestion("fork", self.job)]) if self.job.state == "failed" else None
 
     def _for_other_job(self) -> Advice | None:
@@ -180,10 +187,54 @@ class Recovery:
             fork = self._fork()._replace(
                 condition="If a deployment caused the error, or you have fixed the code"
             )
-            return Advice([fork], [*advice.sentences, text])
-        if needs_code_change(self.job):
-            return advice._replace(sentences=[*advice.sentences, self._describe_change()], needs_change=True)
-        return advice
+            advice = Advice([fork], [*advice.sentences, text])
+        elif needs_code_change(self.job):
+            advice = advice._replace(
+                sentences=[*advice.sentences, self._describe_change()], needs_change=True
+            )
+        return self._for_final_work(advice)
+
+    def _for_final_work(self, advice: Advice) -> Advice:
+        """Replace a fork that starts again after a cleanup or a handler, if it would repeat final work.
+
+        The job can then only go on with results that may have been undone, which a person must judge.
+        """
+        unsafe = [one for one in advice.suggestions if repeats_final_work(self.facts, one)]
+        if not unsafe:
+            return advice
+        others = (one for one in advice.suggestions if one not in unsafe and one.name != "dismiss")
+        onward = next(others, None) or self._fork_after_final_work()
+        if onward is None or onward.name == "open_job":
+            return self._withhold(Advice([*filter(None, [onward]), *unsafe]))
+        sentences = []
+        if names := self._read_other_calls(onward)[1]:
+            text = _(
+                "When it stopped, it ran {name}. Continue it with its finished steps only if its remaining work "
+                "needs nothing that this undid, or once you have restored that yourself."
+            )
+            sentences.append(self._format(text, names))
+            onward = onward._replace(condition=f"If {names} undid nothing that the remaining work needs")
+        needs_change = needs_code_change(self.job)
+        if needs_change:
+            is_mismatch = has_error(self.job, *MISMATCHES)
+            sentences.append(self._describe_revert() if is_mismatch else self._describe_change())
+        return self._withhold(Advice([onward, *unsafe], needs_change=needs_change), *sentences)
+
+    def _fork_after_final_work(self) -> Suggestion | None:
+        """Return a fork that keeps the final work, and runs the failed work and the later undone steps again."""
+        if cleanup.STARTED in self.facts.markers or cleanup.COMPENSATING not in self.facts.markers:
+            return None
+
+        def is_safe(call: str | None) -> bool:
+            return not repeats_final_work(self.facts, Suggestion("fork", self.job, point=call, force=True))
+
+        points = list_points(self.job, self.facts.history)
+        calls = [*map(find_undone_step, self._list_compensated()), *failed_steps(self.job)[-1:]]
+        ordered = sorted((call for call in calls if call and call in points), key=points.__getitem__)
+        # A later fork keeps more, so the safe points come last.
+        first_safe = bisect_left(ordered, True, key=is_safe)
+        fork = self._fork_before_failures(self._read_other_calls()[0], *ordered[first_safe:])
+        return fork._replace(force=True) if is_safe(fork.point) else None
 
     def _list_compensated(self) -> Sequence[str]:
         return self.facts.compensations if cleanup.COMPENSATING in self.facts.markers else []
@@ -234,11 +285,18 @@ class Recovery:
             return Advice([Suggestion("open_job", holder), fork], sentences)
         return Advice([fork, Suggestion("dismiss", self.job)], sentences)
 
-    def _read_other_calls(self) -> tuple[HandledError | None, str]:
-        """Return what a compensated job's handler did, and the names of the calls that may have undone anything."""
+    def _read_other_calls(self, onward: Suggestion | None = None) -> tuple[HandledError | None, str]:
+        """Return what a compensated job's handler did, and the names of the calls that may have undone anything.
+
+        Those include the undos of the steps that the fork ``onward`` keeps.
+        """
         steps = self.facts.history
         handled = find_handled_error(self.job, resumption.without_marker(steps))
-        calls = [get_step_name(name) for name in self._list_compensated() if not find_undone_step(name)]
+        kept = causes.list_kept(self.facts, onward) if onward and onward.name == "fork" else []
+        undoable = {None, *(step.name for step in kept)}
+        calls = [
+            get_step_name(name) for name in self._list_compensated() if find_undone_step(name) in undoable
+        ]
         calls = list(dict.fromkeys([*(handled.calls if handled else ()), *calls]))
         return handled, ", ".join(calls[:MAX_LISTED]) + (", …" if len(calls) > MAX_LISTED else "")
 
@@ -281,8 +339,8 @@ class Recovery:
         )
         advice = self._choose(onward, handled.list_calls() or "its exception handler", *sentences)
         if needs_code_change(self.job):
-            return advice._replace(sentences=[*sentences, self._describe_change()], needs_change=True)
-        return advice
+            advice = advice._replace(sentences=[*sentences, self._describe_change()], needs_change=True)
+        return self._for_final_work(advice)
 
     def _choose(self, onward: Suggestion, calls: str, *sentences: str) -> Advice:
         """Offer to go on and to start again, unless they are the same."""
@@ -309,13 +367,17 @@ class Recovery:
             text = _(
                 "A retry cannot get the results of its child jobs. Fork this job from {name} to start new ones."
             )
-            return Advice([self._fork(spawn), *inspect], [self._format(text, spawn)])
+            advice = Advice([self._fork(spawn), *inspect], [self._format(text, spawn)])
+            return self._withhold(advice, _("A retry cannot get the results of its child jobs."))
         if spawn:
             text = _(
                 "A retry alone cannot get the results of its child jobs. Finish them first if that is possible, "
                 "or fork this job from {name} to start new ones."
             )
-            return Advice([*inspect, self._fork(spawn)], [self._format(text, spawn)])
+            advice = Advice([*inspect, self._fork(spawn)], [self._format(text, spawn)])
+            return self._withhold(
+                advice, _("Finish its child jobs first if that is possible, and then retry it.")
+            )
         retry = self._retry()
         if not retry.with_children:
             return None
@@ -343,13 +405,15 @@ class Recovery:
             "the job from there. Otherwise retry it."
         )
         fork, sentences = self._fork(point), [self._format(text, point)]
+        cause = self._format(_("It continued after {name} failed, so a retry gets the same failure."), point)
         if point in failed_steps(self.job):
-            return Advice([fork], sentences)
+            return self._withhold(Advice([fork], sentences), cause)
         both = [
             fork._replace(condition=f"If the failure of {point} caused this error"),
             self._retry()._replace(condition="If the error has another cause"),
         ]
-        return Advice(both, sentences, is_choice=True)
+        otherwise = _("If its error has another cause, retry it.")
+        return self._withhold(Advice(both, sentences, is_choice=True), cause, otherwise)
 
     def _for_held_key(self, advice: Advice) -> Advice | None:
         job, first = self.job, advice.suggestions[0]
@@ -384,6 +448,9 @@ class Recovery:
         if point not in points:
             point = min(points, key=points.__getitem__, default=None)
         return Suggestion("fork", self.job, point=point, force=force)
+
+    def _withhold(self, advice: Advice, *sentences: str) -> Advice:
+        return withhold_forks(self.facts, self.style, advice, *sentences)
 
     def _format(self, text: str, name: str) -> str:
         return self.style.format(text, name=self.style.name(name))

@@ -20,6 +20,7 @@ from . import causes
 from .advice import Advice, Suggestion
 from .errors import get_last_error
 from .facts import JobFacts
+from .final_work import describe_repeated
 from .recovery import Recovery
 from .style import Style
 from .waits import MAX_LISTED
@@ -143,6 +144,9 @@ def _for_ancestor(facts: JobFacts, style: Style, advice: Advice) -> Advice | Non
     if first.name != "fork" or advice.needs_change or parent is None or parent.job.is_finished:
         return None
     if facts.job not in parent.failed_descendants:
+        return None
+    spawn = causes.find_spawn(parent, {get_first_id(facts.job)})
+    if spawn and describe_repeated(parent, style, spawn):
         return None
     text = _("If its parent, job {name}, needs its result, let the parent fail and fork that instead.")
     sentence = style.format(text, name=style.name(str(parent.job.pk)))

@@ -11,6 +11,7 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import InvalidInput
 from django_belay.records import cleanup
 from django_belay.records.compensations import is_work
+from django_belay.records.final_work import advise_fork
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import (
     ANSWER,
@@ -75,9 +76,10 @@ def cut_history(
         earlier = _list_earlier(steps, points[name])
         split = find_split_step(steps, earlier, is_running=job.state == "running")
         if split and not force and job.state != "succeeded":
+            advice = advise_fork(job.id, steps, f"Fork from {split!r}.")
             raise InvalidInput(
-                f"This fork would keep a part of step {split!r}, which job {job.id} undoes as a whole. Fork from "
-                f"{split!r}. If the results of its inner steps hold after its undo, pass force=True or --force."
+                f"This fork would keep a part of step {split!r}, which job {job.id} undoes as a whole. {advice} "
+                "If the results of its inner steps hold after its undo, pass force=True or --force."
             )
     recorded = {step.name for step in earlier}
     # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
@@ -108,21 +110,21 @@ def _check_can_continue(job: Job, steps: Sequence[Step]) -> None:
     """Raise ``InvalidInput`` if the job's handlers have run, so that only a person can choose the fork point."""
     recorded = {step.name for step in steps}
     if cleanup.STARTED in recorded:
-        raise InvalidInput(
-            f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
-            "Fork from the first step that was undone."
-        )
+        advice = advise_fork(job.id, steps, "Fork from the first step that was undone.")
+        raise InvalidInput(f"Job {job.id} ran its cleanup, so it may have undone earlier steps. {advice}")
     handled = find_handled_error(job, steps)
     if handled:
         raise InvalidInput(
             f"Name the step to fork job {job.id} from, because its exception handler {handled.action}. "
-            f"{handled.advise(job.id)} {RETRY_HINT}"
+            f"{handled.advise(job.id, steps)} {RETRY_HINT}"
         )
     failed = next((call for call in failed_steps(job) if FAILED + call in recorded), None)
     if failed:
+        advice = advise_fork(
+            job.id, steps, f"Fork from {failed!r} or from an earlier step that must run again."
+        )
         raise InvalidInput(
-            f"Job {job.id} continued after step {failed!r} failed, so that failure is recorded. "
-            f"Fork from {failed!r} or from an earlier step that must run again."
+            f"Job {job.id} continued after step {failed!r} failed, so that failure is recorded. {advice}"
         )
 
 

@@ -5,13 +5,14 @@ It is the value of the ``UNDONE`` step. A forced retry renames that step to ``FO
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, fields
 from typing import Final
 
 from django_belay.contract.job import Job, Step
 from django_belay.records import legacy
 from django_belay.records.cleanup import CLEANED_UP, UNDONE
+from django_belay.records.final_work import advise_fork
 from django_belay.records.step_history import read_value
 
 _MAX_LISTED: Final = 5
@@ -55,18 +56,24 @@ class HandledError:
         listed = ", ".join(map(quote, self.calls[:_MAX_LISTED]))
         return f"{listed}, …" if len(self.calls) > _MAX_LISTED else listed
 
-    def advise(self, job_id: int) -> str:
-        """Describe how to finish the job."""
+    def advise(self, job_id: int, steps: Collection[Step] = ()) -> str:
+        """Describe how to finish the job, which has these steps."""
         if self.can_force:
+            otherwise = advise_fork(
+                job_id, steps, "Otherwise fork it from the first step that must run again."
+            )
             return (
                 "If the results of its earlier steps still hold, continue it with retry(force=True) or "
-                f'"belay_jobs retry {job_id} --force". Otherwise fork it from the first step that must run again.'
+                f'"belay_jobs retry {job_id} --force". {otherwise}'
             )
-        text = "A retry cannot run the failed work again, even with force."
+        advice = advise_fork(job_id, steps, self._describe_fork(job_id))
+        return f"A retry cannot run the failed work again, even with force. {advice}"
+
+    def _describe_fork(self, job_id: int) -> str:
         if self.fork_point is None:
-            return f"{text} Fork it from the first step that must run again."
+            return "Fork it from the first step that must run again."
         return (
-            f"{text} If the results of its earlier steps still hold, use fork({self.fork_point!r}) or "
+            f"If the results of its earlier steps still hold, use fork({self.fork_point!r}) or "
             f'"belay_jobs fork {job_id} --from-step {self.fork_point!r}". Otherwise fork it from an earlier step.'
         )
 

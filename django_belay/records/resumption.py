@@ -19,6 +19,7 @@ from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, Step
 from django_belay.records.cleanup import COMPENSATING, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import find_undone_step, list_compensations
+from django_belay.records.final_work import list_withdrawn
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import CLEANUP, FORCED
 from django_belay.records.shared_compensations import SHARED
@@ -66,7 +67,7 @@ def find_handler_refusal(action: Retry, job: Job, steps: Sequence[Step]) -> str 
     handled = find_handled_error(job, without_marker(steps) if action.after_compensations else steps)
     if handled is None or (action.force and handled.can_force):
         return None
-    return f"{HANDLER_REASON} {handled.action}. {handled.advise(job.id)} {RETRY_HINT}"
+    return f"{HANDLER_REASON} {handled.action}. {handled.advise(job.id, steps)} {RETRY_HINT}"
 
 
 def describe_undone(job_id: int) -> str:
@@ -90,10 +91,11 @@ def _find_obstacle(steps: Sequence[Step], get_state: Callable[[str], str | None]
     number = read_value(marker)
     if not isinstance(number, int):
         return "its payload was erased"
+    instead = f'see "belay_jobs show {marker.job_id}"' if list_withdrawn(steps) else "fork it instead"
     if any(name.startswith(SHARED) for name in records):
-        return "it shares compensations with another job, so fork it instead"
+        return f"it shares compensations with another job, so {instead}"
     if any(find_undone_step(step.name) for step in list_compensations(steps)):
-        return "the undo of a step has started, so fork it instead"
+        return f"the undo of a step has started, so {instead}"
     # A cleanup job that has been pruned cannot run any more.
     state = get_state(Cancellation(marker.job_id, number).abort_key)
     if state in ("failed", "cancelled"):

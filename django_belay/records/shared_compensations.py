@@ -34,6 +34,7 @@ from django_belay.records.compensations import (
     list_declarations,
     list_standing,
 )
+from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import ABORT, AWAIT, FAILED, SHARING
 from django_belay.records.step_history import Header, described_steps, read_header, read_value
 
@@ -140,12 +141,13 @@ def leaves_undo(job_id: int, steps: Sequence[Step], kept: Sequence[Step]) -> boo
     )
 
 
-def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
+def undone_error(job_id: int, names: Iterable[str] = (), steps: Sequence[Step] = ()) -> InvalidInput:
     listed = ", ".join(repr(name) for name in dict.fromkeys(map(get_step_name, names)))
+    advice = advise_fork(job_id, steps, "Fork from an earlier step or wait, such as the first.")
     return InvalidInput(
         f"This fork could reuse work that was undone: job {job_id} was aborted, and its compensations"
-        f"{f' ({listed})' if listed else ''} have started or have passed to a job that shares them. Fork from an "
-        "earlier step or wait, such as the first. If the results that the fork keeps still hold, pass force=True or --force. "
+        f"{f' ({listed})' if listed else ''} have started or have passed to a job that shares them. {advice} "
+        "If the results that the fork keeps still hold, pass force=True or --force. "
         "The fork then never runs these compensations, even for a step that it runs again."
     )
 
@@ -167,7 +169,7 @@ def copy_compensations(
     if not keeps_outcome and (has_work or undone):  # The fork starts afresh and declares its own.
         return [step for step in kept if not step.name.startswith(ABORT)]
     if undone and not force:
-        raise undone_error(job_id, sorted(undone))
+        raise undone_error(job_id, sorted(undone), steps)
     shared: list[str] = []
     copies: list[Step] = []
     for step in kept:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from django import forms
+from django.db.models import BLANK_CHOICE_DASH
 from django.http import Http404
 from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
@@ -34,7 +35,8 @@ from django_belay.contract.names import is_reserved
 from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.explanation.advice import Advice
 from django_belay.explanation.facts import JobFacts, get_running_storage, is_over_budget
-from django_belay.explanation.handled_errors import explain, read_handled_error
+from django_belay.explanation.final_work import describe_repeated
+from django_belay.explanation.handled_errors import explain, read_handled_error, read_steps
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.requests import find_prompts, label_step
@@ -50,6 +52,7 @@ from django_belay.failures import (
 from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.compensations import find_undone_step, get_step_name, list_compensations
+from django_belay.records.final_work import list_withdrawn
 from django_belay.records.fork import cut_history, list_points
 from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_ancestors
@@ -199,7 +202,7 @@ class ForkForm(_BudgetForm):
 
     Attributes:
         refusal: Why the user may not fork the job from any step, or an empty string.
-        warnings: Sentences about the other jobs that the fork concerns.
+        warnings: Sentences about the final work that the fork repeats, and about the other jobs that it concerns.
         repeats: The finished work that a fork from the selected step does again.
         listed_step: That step, quoted. If the page submits another that repeats work, it is shown again.
     """
@@ -229,7 +232,7 @@ class ForkForm(_BudgetForm):
         super().__init__(data, **options)
         steps = client.get_steps(self.job.id)
         points = {**list_points(self.job, steps), "": len(steps)}
-        self.initial["step"] = unquote(self.request.POST.get("step", ""))
+        self.initial["step"] = requested = unquote(self.request.POST.get("step", ""))
         self.facts = JobFacts.of_row(self.job, with_payloads=has_perm(self.request, "view_job_payload"))
         self.warnings = list_fork_warnings(self.facts, HTML)
         self.initial["replace"] = not (self.job.workflow_id or self.job.parent_id)
@@ -244,7 +247,9 @@ class ForkForm(_BudgetForm):
         choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
         undone = list_undone(steps)
         ran = [step for step in undone if step.name not in self.facts.holders]
-        if ran and not any(find_undone_step(step.name) for step in ran):
+        first = min(points, key=points.__getitem__, default="")
+        can_start_afresh = bool(ran) and not describe_repeated(self.facts, HTML, first or None)
+        if can_start_afresh and not any(find_undone_step(step.name) for step in ran):
             self._start_afresh(points, ran)
         elif sentences and not self.fields["step"].help_text:
             self.fields["step"].help_text = HTML.join(" ", sentences)
@@ -253,6 +258,14 @@ class ForkForm(_BudgetForm):
                 "The compensations that were declared before this step also cover the fork. Each runs at most "
                 "once, even if it undoes a step that the fork runs again."
             )
+        # Without a step or force, a fork starts at the first step that was undone.
+        self._default_repeats = describe_repeated(self.facts, HTML, None)
+        is_preselected = not requested or self.initial["step"] != requested
+        if is_preselected and describe_repeated(self.facts, HTML, self.initial["step"] or None):
+            later = (one.point for one in advice.suggestions if one.point in choices)
+            self.initial["step"] = next(later, None) or ""
+            if "" not in choices:
+                choices = {**dict(BLANK_CHOICE_DASH), **choices}
         if not undone:
             del self.fields["force"]
         can_replace = self.job.state in Cancel.states and has_perm(self.request, Cancel.permission)
@@ -280,10 +293,11 @@ class ForkForm(_BudgetForm):
 
     def _list_repeats(self, steps: Sequence[StepRow], point: str) -> None:
         self.listed_step, self.repeats = quote(point), []
+        force = bool(point or self.data.get("force") or self._default_repeats)
+        if final := describe_repeated(self.facts, HTML, point or None, force=force):
+            self.warnings.insert(0, final)
         with suppress(InvalidInput):  # clean() reports it.
-            start, kept = cut_history(
-                self.job, steps, point or None, force=bool(point or self.data.get("force"))
-            )
+            start, kept = cut_history(self.job, steps, point or None, force=force)
             repeats = list_repeats(self.facts, steps, kept)
             self.repeats = list(map(sanitize, repeats))
             text = (
@@ -330,6 +344,9 @@ class ForkForm(_BudgetForm):
         if self.refusal:
             raise forms.ValidationError(self.refusal)
         if not self.errors:
+            if self._default_repeats and not (data["step"] or data.get("force")):
+                text = gettext("Select a step, or keep the results that may have been undone.")
+                raise forms.ValidationError(HTML.join(" ", (self._default_repeats, text)))
             try:
                 prepare_fork(self.job.id, data["step"] or None, _to_budget(data), **_to_flags(data))
             except BelayError as error:
@@ -382,6 +399,8 @@ def describe_handler(jobs: JobListQuerySet) -> str:
     ids = jobs.scan(IdRange(), 2).ids
     job = Job.objects.filter(pk=ids[0]).first() if len(ids) == 1 else None
     handled = read_handled_error(job) if job else None
+    if handled and list_withdrawn(read_steps(job)):  # The explanation would lead to a fork.
+        return describe_advice(jobs)
     return explain(handled, HTML) if handled else ""
 
 

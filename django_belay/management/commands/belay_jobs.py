@@ -20,6 +20,7 @@ from django_belay.contract.state import FROZEN, STATES, format_state, to_stored_
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.final_work import describe_repeated
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
@@ -168,7 +169,8 @@ class Command(PrintingCommand):
         facts = JobFacts.of_row(control.get_row(job_id), with_payloads=True)
         with translation.override("en"):
             repeats = list_repeats(facts, client.get_steps(job_id), kept, replace=options["replace"])
-            warnings = list_fork_warnings(facts, Style())
+            final = describe_repeated(facts, Style(), point, force=options["force"])
+            warnings = [*filter(None, [final]), *list_fork_warnings(facts, Style())]
         if not (facts.job.is_finished or options["replace"]):
             warnings.append("Without --replace, both jobs do the remaining work.")
         notice = " ".join([f"The fork repeats this work: {'; '.join(repeats) or 'none'}.", *warnings])

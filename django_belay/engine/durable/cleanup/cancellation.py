@@ -168,9 +168,8 @@ class Cleanup:
         if UNDONE in records:
             handled = find_handled_error(self.job, list(records.values()))
             assert handled is not None
-            raise Fail(
-                f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {RETRY_HINT}"
-            )
+            advice = handled.advise(self.job.id, records.values())
+            raise Fail(f"The job's exception handler {handled.action}. {advice} {RETRY_HINT}")
         self._steps.defers_cancel = NEEDED in records
         if DECLARED in records:
             self._steps.defers_cancel |= any(name.startswith(UNDO) for name in records)
