@@ -177,6 +177,26 @@ def test_redaction_by_any_formatter_applies_to_the_message_and_the_traceback(run
     assert len(long) <= 6144
 
 
+@pytest.mark.parametrize("encode", [lambda fields: json.dumps(fields).encode(), dict], ids=["bytes", "dict"])
+@pytest.mark.parametrize("has_traceback", [False, True])
+def test_formatter_that_returns_no_text(run, encode, has_traceback):
+    class Wire(logging.Formatter):
+        def format(self, record):
+            text = super().format(record) if has_traceback else record.getMessage()
+            return encode({"message": text.replace("Jane", "someone"), "level": record.levelno})
+
+    def job():
+        logger.warning('%s "paid"', "Zoë")
+        logger.error("failed", exc_info=ValueError("declined"))
+        logger.error("%s failed", "Jane", exc_info=ValueError("Jane" if has_traceback else "declined"))
+
+    logger.addHandler(handler := logging.Handler())
+    handler.emit, handler.formatter = handler.format, Wire()
+    *texts, redacted = run(job)
+    assert texts == ['Zoë "paid"', "failed\nValueError: declined"]
+    assert ("someone failed" in redacted, "ValueError" in redacted, "Jane" in redacted) == (True, True, False)
+
+
 def test_failing_formatter_reveals_no_arguments(run, monkeypatch):
     monkeypatch.setattr(logging, "raiseExceptions", False)
     add_handler(logger, Redacting("%(missing)s %(message)s"))

@@ -50,7 +50,7 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
         original = _list_parts(record)
         for handler, filtered in _follow_queues(delivered or _apply_filters(record, handlers)):
             parts = original if filtered is record else _list_parts(filtered)
-            output = handler.format(copy.copy(filtered))
+            output = _format(handler, filtered, trace=parts[1])
             if not all(_contains(output, part) for part in parts):
                 return Text(_shorten(_COLOR.sub("", output)), is_formatted=True)
             if parts != original:
@@ -60,6 +60,23 @@ def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], deliv
         template = record.msg if type(record.msg) is str else type(record.msg).__name__
         text = f"{template} (could not be formatted: {type(error).__name__})"
         return Text(mask_and_truncate(text, max_bytes=MAX_MESSAGE_BYTES))
+
+
+def _format(handler: logging.Handler, record: logging.LogRecord, *, trace: str) -> str:
+    """Return a handler's output as text. A formatter for a log server may return bytes or a dictionary instead."""
+    output: object = handler.format(copy.copy(record))
+    if isinstance(output, str):
+        return output
+    if isinstance(output, bytes | bytearray):
+        text = output.decode(errors="replace")
+    else:
+        text = json.dumps(output, ensure_ascii=False, skipkeys=True, default=str)
+    if trace:
+        bare = copy.copy(record)
+        bare.exc_info = bare.exc_text = None
+        if handler.format(bare) == output:  # It ignores the traceback, so it has redacted nothing there.
+            return f"{text}\n{trace}"
+    return text
 
 
 def _contains(output: str, part: str) -> bool:
