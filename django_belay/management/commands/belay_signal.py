@@ -7,9 +7,12 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client, conf
+from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.management import arguments, output
 from django_belay.parsing import parse_id, parse_name
+from django_belay.records.reserved import DIVERGED_SCOPE
+from django_belay.storage.base.missed_undos import list_missed_undos
 
 COLUMNS = ("name", "sent", "payload")
 
@@ -61,6 +64,7 @@ class Command(output.PrintingCommand):
         name = options["name"]
         if options["dry_run"]:
             exists = name in [signal.name for signal in client.signals(target)]
+            exists |= target == DIVERGED_SCOPE and bool(list_missed_undos(storage_for_client().storage, name))
         else:
             exists = bool(client.clear_signal(target, name))
         if not exists:

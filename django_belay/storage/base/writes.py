@@ -23,11 +23,12 @@ from django_belay.records.approval_record import describe_answer
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.debounce import is_next
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
+from django_belay.records.reserved import ANSWER, DIVERGED_SCOPE, MISSED_UNDOS_SCOPE, RECEIPT_SCOPE
 from django_belay.records.resumption import find_handler_refusal
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
+from django_belay.storage.base.missed_undos import list_missed_undos
 from django_belay.storage.base.sleeps import reject_sleeping
 
 T = TypeVar("T")
@@ -202,6 +203,10 @@ class ClearSignal(BaseWrite[bool]):
         return f"clearing signal {self.name!r}"
 
     def run(self, storage: Storage, now: datetime) -> bool:
+        if self.target == DIVERGED_SCOPE:  # This ends all of a kind's "diverged" problems.
+            signals = [(MISSED_UNDOS_SCOPE, name) for name in list_missed_undos(storage, self.name)]
+            cleared = [storage.clear_signal(*signal) for signal in (*signals, (DIVERGED_SCOPE, self.name))]
+            return any(cleared)
         if isinstance(self.target, str):
             return storage.clear_signal(self.target, self.name)
         latest = find_job(storage, self.target)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from django_belay import client, current_step, step
 from django_belay.exceptions import LeaseLost
@@ -90,6 +90,17 @@ def test_warning_of_a_cancelled_job_names_a_command_that_ends_it():
     drain()
     run(*shlex.split(reported().partition("run: ")[2]))
     assert list_warned() == []
+
+
+def test_clearing_the_divergences_of_a_kind_ends_its_missed_undos():
+    other = deploy(lambda: rent(TimeoutError), kind="programs.other", max_attempts=1).enqueue()
+    fail_jobs(2)
+    command = ("belay_signal", "clear", "$diverged", "programs.main")
+    assert ("would be cleared" in run(*command, "--dry-run"), len(list_warned())) == (True, 3)
+    assert ("cleared" in run(*command), list_warned()) == (True, [str(other.id)])
+    with pytest.raises(CommandError, match="No signal"):
+        run(*command)
+    assert (client.clear_signal("$diverged", "programs.other"), list_warned()) == (True, [])
 
 
 def test_many_jobs_are_counted(monkeypatch):
