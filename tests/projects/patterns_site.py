@@ -9,6 +9,7 @@ from tests.integration.repository.examples import RECOMMENDED
 from tests.integration.repository.tutorial import blocks
 from tests.integration.workers import owner_pid
 from tests.prerequisites import ROOT
+from tests.projects.payment_service import IDEMPOTENCY
 from tests.projects.shell import Shell
 
 PAGES = sorted((ROOT / "docs" / "patterns").glob("*.md"))
@@ -91,6 +92,7 @@ FILES = {
         # A worker doesn't reclaim jobs unless the storage backend's clock agrees with its own.
         PostgresStore.read_clock = JournalStore.read_clock = RemoteStore.read_clock = Clock.now
     """,
+    "shop/idempotency.py": IDEMPOTENCY,
     "shop/service.py": """
         import time
         from pathlib import Path
@@ -99,12 +101,8 @@ FILES = {
         def listed(name, text):
             return text in Path(name).read_text().splitlines()
 
-        def request(text, key=None):
+        def request(text, is_repeated=False):
             '''Log a request, and don't respond while the test holds it.'''
-            is_repeated = key is not None and listed("keys", key)
-            if key is not None:
-                with open("keys", "a") as file:
-                    print(key, file=file)
             note(f"{text} (same key)" if is_repeated else text)
             while listed("held", text):
                 time.sleep(0.02)
@@ -126,18 +124,20 @@ FILES = {
             raise ConnectionRefusedError
     """,
     "shop/payments.py": """
+        from shop.idempotency import remember
         from shop.service import listed, request
 
         class CardDeclined(Exception): ...
 
         def charge(customer_id, plan, idempotency_key):
-            if listed("declined", str(customer_id)):
-                request(f"decline {plan}")
+            answer = "decline" if listed("declined", str(customer_id)) else "charge"
+            answer, is_repeated = remember(idempotency_key, answer)
+            request(f"{answer} {plan}", is_repeated)
+            if answer == "decline":
                 raise CardDeclined
-            request(f"charge {plan}", idempotency_key)
 
         def refund(payment_id, idempotency_key):
-            request(f"refund {payment_id}", idempotency_key)
+            request(*remember(idempotency_key, f"refund {payment_id}"))
     """,
     "shop/mail.py": """
         from django.core.mail.backends.base import BaseEmailBackend

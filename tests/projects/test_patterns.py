@@ -1,5 +1,6 @@
 """The recipes in docs/patterns/ run as written, and survive a worker that is killed in the middle."""
 
+import json
 from contextlib import closing
 from datetime import datetime, timedelta
 
@@ -170,6 +171,10 @@ def test_subscription(site):
     site.wait_for("charge plus")
     site.kill_worker()
     site("change_plan(1, 'team'), change_plan(1, 'pro')")
+    site.start_worker()  # While the service still knows the key.
+    site.wait_for("charge plus (same key)")
+    site.wait_until_idle()
+    site.kill_worker()
     site.advance(days=30)
     site("change_plan(1, 'max')")  # After the third renewal was due.
     site.start_worker()
@@ -191,7 +196,7 @@ def test_subscription(site):
     ]
 
 
-def test_subscription_fails_after_three_declines_and_can_be_retried(site):
+def test_subscription_fails_after_three_declines_and_can_start_again(site):
     site.project.write("declined", "2")
     site("subscribe(2, 'basic')")
     for _ in range(2):
@@ -200,9 +205,22 @@ def test_subscription_fails_after_three_declines_and_can_be_retried(site):
     site.wait_until_idle()
     assert site("client.find('subscription:2').state") == "failed"
     site.project.write("declined")
-    site("client.find('subscription:2').retry()")
+    site("subscribe(2, 'basic')")
     site.wait_until_idle()
     assert site.requests() == [*["decline basic"] * 3, "charge basic"]
+
+
+def test_subscription_tries_a_declined_card_with_a_new_key(site):
+    site.project.write("declined", "4")
+    site("subscribe(4, 'basic')")
+    site.wait_until_idle()
+    site.project.write("declined")
+    site.advance(days=1)
+    site.wait_for("charge basic")
+    site.wait_until_idle()
+    # The service may remember a key for longer than a day, so the second try must not depend on its expiry.
+    keys = [json.loads(line)[0] for line in (site.project.path / "keys").read_text().splitlines()]
+    assert (site.requests(), len(set(keys))) == (["decline basic", "charge basic"], 2)
 
 
 def test_subscription_ends_if_it_is_cancelled_during_a_charge(site):

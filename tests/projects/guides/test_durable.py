@@ -7,6 +7,7 @@ import pytest
 
 from tests.integration.repository.tutorial import blocks
 from tests.projects.guides.guide import GUIDES, PLACEHOLDER
+from tests.projects.payment_service import IDEMPOTENCY
 
 pytestmark = pytest.mark.slow
 
@@ -70,8 +71,10 @@ def test_steps(guide):
                 Path("available").stat()
                 return text.upper()
         """,
+        "shop/idempotency.py": IDEMPOTENCY,
         "shop/payments.py": """
             from django_belay import current_step
+            from shop.idempotency import remember
             from shop.jobs import note
 
             class AlreadyRefunded(Exception):
@@ -82,10 +85,12 @@ def test_steps(guide):
 
             def charge(order_id, idempotency_key):
                 note(idempotency_key)
-                raise ConnectionError
+                raise ConnectionError(remember(idempotency_key, "500")[0])
 
             def refund(order_id, idempotency_key):
-                raise RateLimited if current_step().attempt == 1 else AlreadyRefunded
+                if current_step().attempt == 1:  # The operation has not begun, so the key has no answer yet.
+                    raise RateLimited
+                raise AlreadyRefunded(remember(idempotency_key, "400")[0])
         """,
         "shop/importer.py": """
             from shop.jobs import note

@@ -12,6 +12,7 @@ from mcp import Client, StdioServerParameters
 from tests import provider as replies
 from tests.prerequisites import ROOT
 from tests.projects.guides.guide import GUIDES, find_blocks
+from tests.projects.payment_service import IDEMPOTENCY
 
 pytestmark = pytest.mark.slow
 
@@ -179,11 +180,14 @@ def call_tool(name, **arguments):
 @pytest.mark.full
 def test_pydantic_ai(guide):
     files = {
+        "shop/idempotency.py": IDEMPOTENCY,
         "shop/payments.py": """
+            from shop.idempotency import remember
+
             def refund(order_id, idempotency_key):
                 from shop.jobs import note
                 note(f"{order_id} {bool(idempotency_key)}")
-                return "refunded"
+                return remember(idempotency_key, "refunded")[0]
         """,
         "shop/models.py": """
             from django.db import models
