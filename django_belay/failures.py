@@ -254,13 +254,13 @@ def find_workflows(ids: Sequence[int]) -> list[str]:
     return sorted(workflow_ids)
 
 
-def list_generations(jobs: Any, job_id: int, *, limit: int | None = None) -> list[list[Job]]:
-    """Return a job's failed and cancelled children, then theirs, and so on, with about ``limit`` jobs in all.
+def list_generations(jobs: Any, *job_ids: int, limit: int | None = None) -> list[list[Job]]:
+    """Return the jobs' failed and cancelled children, then theirs, and so on, with about ``limit`` jobs in all.
 
     A child is omitted if its parent has continued after its failure, because the parent never reads another outcome.
     """
     generations: list[list[Job]] = []
-    parent_ids, seen = [job_id], {job_id}
+    parent_ids, seen = list(job_ids), set(job_ids)
     while limit is None or len(seen) <= limit:
         children = [child for child in _read_children(jobs, parent_ids, limit) if child.pk not in seen]
         if not children:

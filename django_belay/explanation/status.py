@@ -23,6 +23,7 @@ from .advice import Advice
 from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
 from .facts import JobFacts
 from .limits import describe_obstacle
+from .old_keys import warn_about_job
 from .requests import label_step, quote_prompt
 from .style import Style
 from .suggestions import advise
@@ -54,7 +55,7 @@ class StatusSummary:
             return [_("Unknown state. It may have been set by another SDK.")]
         sentences = list(getattr(self, f"_{self.job.state}")())
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
-        sentences += self.advice.sentences
+        sentences += filter(None, (warn_about_job(self.facts, self.style), *self.advice.sentences))
         if self.job.is_erased:
             sentences.append(_("The payload was erased, so the job cannot run again."))
         return sentences

@@ -209,6 +209,7 @@ class Tools:
         force continues a job whose exception handler called a step. That step could be a refund, so ask the user first.
         after_compensations continues a job whose on_abort() calls have run. Ask the user whether they undid nothing.
         children first retries each job's failed and cancelled child jobs.
+        If get_job says to check with a service first, ask the user before you retry that job.
         """
         at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
         action = Retry(force=force, after_compensations=after_compensations)

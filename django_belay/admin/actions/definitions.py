@@ -61,6 +61,7 @@ class Action:
         form: The form on the confirmation page.
         note: Additional text for the confirmation page.
         describe_impact: Returns confirmation page text computed from the affected jobs.
+        resumes: Whether the jobs repeat their unanswered calls, so that the page warns about old idempotency keys.
         order: The order for jobs in a workflow, if it matters.
         recursive: Whether the action also applies to the jobs' descendants.
         is_single: Whether the action takes exactly one job, and so is not in the changelist's menu.
@@ -82,6 +83,7 @@ class Action:
     form: type[ActionForm] = ActionForm
     note: Text = ""
     describe_impact: Callable[[JobListQuerySet], str] | None = None
+    resumes: bool = False
     order: Order | None = None
     recursive: bool = False
     is_single: bool = False
@@ -189,6 +191,7 @@ _CANCEL: Final = Action(
 _ALL: Final = (
     Action(
         name="retry",
+        resumes=True,
         label=_("Retry"),
         permission=actions.Retry.permission,
         effects={
@@ -210,6 +213,7 @@ _ALL: Final = (
     ),
     Action(
         name="retry_force",
+        resumes=True,
         label=_("Force retry"),
         permission=actions.Retry.permission,
         effects=_effects(
@@ -231,6 +235,7 @@ _ALL: Final = (
     ),
     Action(
         name="retry_compensated",
+        resumes=True,
         label=_("Continue after compensations"),
         permission=actions.Retry.permission,
         effects=_effects(
@@ -250,6 +255,7 @@ _ALL: Final = (
     ),
     Action(
         name="retry_budget",
+        resumes=True,
         label=_("Retry with a higher budget"),
         permission=actions.Retry.permission,
         effects={
@@ -413,6 +419,7 @@ _ALL: Final = (
     ),
     Action(
         name="unfreeze",
+        resumes=True,
         label=_("Unfreeze"),
         permission=actions.Unfreeze.permission,
         effects=_effects(

@@ -6,9 +6,10 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 
-from django.db.models import Count, Q
+from django.db.models import Count, Min, Q
 
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import STATES
@@ -40,12 +41,14 @@ class StateCounts:
         newest: The IDs of the newest counted jobs, in descending order.
         has_more: Whether counting stopped early.
         oldest: The ID at which counting stopped.
+        since: When the first of the counted jobs was enqueued.
     """
 
     by_state: Mapping[str, int]
     newest: Sequence[int]
     has_more: bool
     oldest: int
+    since: datetime | None = None
 
     @property
     def total(self) -> int:
@@ -101,14 +104,17 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
     deadline = time.monotonic() + COUNT_TIMEOUT_S
     counts: Counter[str] = Counter()
     newest: Sequence[int] = ()
+    enqueued: list[datetime] = []
     before, has_more = run.max_id + 1, True
     while has_more and counts.total() < limit and time.monotonic() < deadline:
         # Most candidates for a large failure group belong to it, so a short first scan is often enough.
         examine = limit if run.groups and before > run.max_id else None
         result = jobs.scan(IdRange(before=before), min(BATCH_SIZE, limit), examine=examine)
         newest = [*newest, *result.ids[: BATCH_SIZE - len(newest)]]
-        rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state").annotate(Count("pk"))
-        counts.update(dict(rows) if result.ids else {})
+        rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state")
+        for state, count, since in rows.annotate(Count("pk"), Min("inserted_at")):
+            counts[state] += count
+            enqueued.append(since)
         has_more = result.has_more or result.end is not None
         before = result.ids[-1] if result.has_more else result.end or before
     order = [*STATES, *sorted(counts.keys() - set(STATES))]
@@ -117,4 +123,5 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
         newest=newest,
         has_more=has_more,
         oldest=before,
+        since=min(enqueued, default=None),
     )

@@ -22,11 +22,11 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
-from django_belay._api.formatting import DisplayCount
+from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import get_error_message
-from django_belay.admin.formatting import state_badge
+from django_belay.admin.formatting import HTML, state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
@@ -34,6 +34,7 @@ from django_belay.admin.urls import page_url
 from django_belay.contract.state import State
 from django_belay.db import require_owner
 from django_belay.exceptions import BelayError
+from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, find_old_calls
 from django_belay.explanation.states import with_display_state
 from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
@@ -203,6 +204,7 @@ class JobActionsAdmin(JobListAdmin):
             "can_start": run.total or run.has_more,
             "searched_from": changed.oldest if is_truncated else None,
             "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
+            "key_warning": _warn_about_keys(changed) if action.resumes else "",
             "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
             "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
             "criteria": self._describe_selection(request, run),
@@ -302,6 +304,21 @@ class JobActionsAdmin(JobListAdmin):
             return list(selection.describe_groups(run))
         filters = selection.describe_filters(self.get_selection(request, run.query or ""))
         return list(filters) or [_("No filter is set, so every job is selected.")]
+
+
+def _warn_about_keys(counts: scope.StateCounts) -> str:
+    """Name the jobs' unanswered calls that have old idempotency keys, and say if some jobs were not examined."""
+    now = get_now()
+    has_old_jobs = counts.since is not None and now - counts.since > KEY_LIFETIME
+    found = find_old_calls(Job.objects.all(), counts.newest if has_old_jobs else (), now, children=True)
+    sentences = [describe_old_calls(found, HTML)]
+    if counts.has_more or (has_old_jobs and counts.total > len(counts.newest)):
+        text = _(
+            "Only the newest {count} jobs were examined for calls without a result. If an older job made such a call "
+            "more than a day ago, check with the service first."
+        )
+        sentences.append(HTML.format(text, count=format_number(len(counts.newest))))
+    return HTML.join(" ", filter(None, sentences))
 
 
 def _preview_rows(request: HttpRequest, ids: Sequence[int]) -> Iterator[tuple[int, str, str, str]]:

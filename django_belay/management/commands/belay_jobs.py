@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, fields, replace
 from itertools import chain, islice, product
 from typing import Any, NamedTuple
@@ -13,17 +14,19 @@ from django_belay import bulk, client, failures
 from django_belay._api import control
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import prepare_fork
-from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
+from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
 from django_belay.contract.state import FROZEN, STATES, format_state, to_stored_state
 from django_belay.deferred import Deferred
-from django_belay.exceptions import JobNotFound
+from django_belay.exceptions import BelayError, JobNotFound
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.final_work import describe_repeated
+from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, find_old_calls
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
+from django_belay.explanation.times import get_now
 from django_belay.handles import JobHandle
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
@@ -193,10 +196,13 @@ class Command(PrintingCommand):
         if options.get("children") and not options["ids"]:
             raise CommandError("--children requires job IDs.")
         action = _build_action(self.stderr, options)
+        # Look first, because a worker may answer a call as soon as its job is ready.
+        old_calls = _find_old_calls(action, options, filters)
         results = (
             _change_by_id(action, options) if options["ids"] else _change_by_filter(action, options, filters)
         )
         written = self.write_results("jobs", results, options["action"])
+        self._warn_about_keys(old_calls, written)
         if isinstance(action, Retry):
             self._warn_about_dependents([result.id for result in written if result.status == "done"])
             if any(result.status == "skipped" and result.state == "ready" for result in written):
@@ -206,6 +212,13 @@ class Command(PrintingCommand):
         missing = [result.id for result in written if result.state is None]
         if missing:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
+
+    def _warn_about_keys(self, old_calls: Mapping[int, Sequence[str]], written: Sequence[_Result]) -> None:
+        changed = {result.id for result in written if result.status != "skipped"}
+        found = {job_id: calls for job_id, calls in old_calls.items() if job_id in changed}
+        with translation.override("en"):
+            if text := describe_old_calls(found, Style()):
+                arguments.warn(self.stderr, text)
 
     def _warn_about_dependents(self, retried: list[int]) -> None:
         if ids := [str(row.id) for row in failures.find_cancelled_dependents(retried)]:
@@ -303,10 +316,30 @@ class _Result(NamedTuple):
         return f"Job {self.id}: {action} {self.status}{f': {reason}' if reason else ''}"
 
 
-def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Result]:
+def _list_ids(options: Mapping[str, Any]) -> list[int]:
     # call_command() can pass a flat list.
     ids = chain.from_iterable(item if isinstance(item, list) else [item] for item in options["ids"])
-    for index, job_id in enumerate(dict.fromkeys(ids)):
+    return list(dict.fromkeys(ids))
+
+
+def _find_old_calls(
+    action: Action, options: Mapping[str, Any], filters: Sequence[Mapping[str, Any]]
+) -> dict[int, list[str]]:
+    """Return the unanswered calls with old idempotency keys that the action may repeat, by job ID."""
+    if not isinstance(action, Retry | Unfreeze):
+        return {}
+    now, ids = get_now(), _list_ids(options)
+    children = isinstance(action, Unfreeze) or options["children"]
+    with suppress(BelayError):  # A warning must not stop the action.
+        for criteria in () if options["ids"] else filters:
+            jobs = _filter_models({"states": sorted(action.states), **criteria})[0]
+            ids += jobs.filter(inserted_at__lt=now - KEY_LIFETIME).order_by().values_list("pk", flat=True)
+        return find_old_calls(failures.stored_jobs(), ids, now, children=children)
+    return {}
+
+
+def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Result]:
+    for index, job_id in enumerate(_list_ids(options)):
         try:
             handle = client.get(job_id)
             if options["limit"] is not None and index >= options["limit"]:
@@ -458,8 +491,8 @@ def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) 
         before_id = page[-1].id
 
 
-def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: int) -> Iterator[JobHandle]:
-    wait_for_index()
+def _filter_models(criteria: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return a queryset of the matching jobs, and the criteria that ``client.list_jobs()`` takes."""
     jobs = filter_terms(failures.stored_jobs(), criteria.get("terms", ()))
     stored = {name: value for name, value in criteria.items() if name not in ("terms", "mismatched")}
     if "mismatched" in criteria:
@@ -467,7 +500,12 @@ def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: in
     if _is_retrying(criteria):
         jobs, stored["states"] = jobs.retrying(), ["ready"]
     client.check_filter(client.JobFilter(**stored))
-    jobs = jobs.filter(**{LOOKUPS.get(name, name): value for name, value in stored.items()})
+    return jobs.filter(**{LOOKUPS.get(name, name): value for name, value in stored.items()}), stored
+
+
+def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: int) -> Iterator[JobHandle]:
+    wait_for_index()
+    jobs, stored = _filter_models(criteria)
     ids = jobs.order_by("-id").values_list("id", flat=True)
     while page := list((ids if before_id is None else ids.filter(id__lt=before_id))[:size]):
         yield from client.list_jobs(**stored, ids=page, limit=size)
