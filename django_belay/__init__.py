@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         current_async_context,
         current_context,
         current_step,
+        next_call_was,
         patched,
         step,
     )
@@ -74,6 +75,7 @@ __all__ = [
     "get_job",
     "job",
     "list_jobs",
+    "next_call_was",
     "patched",
     "replay",
     "stats",
@@ -91,7 +93,15 @@ _LAZY = {
     "engine.durable.context.sync_context": ["JobContext"],
     "engine.durable.waits.messages": ["Message"],
     "jobs": ["JobFunction", "job"],
-    "steps": ["apatched", "current_async_context", "current_context", "current_step", "patched", "step"],
+    "steps": [
+        "apatched",
+        "current_async_context",
+        "current_context",
+        "current_step",
+        "next_call_was",
+        "patched",
+        "step",
+    ],
     "workflows": ["Workflow"],
 }
 _RENAMED = {"aget_job": "aget", "get_job": "get"}

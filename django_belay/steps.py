@@ -20,6 +20,7 @@ from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argu
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.arguments.streams import file_types
 from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls import next_call
 from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
 from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
 from django_belay.engine.durable.cleanup import known_steps
@@ -29,6 +30,7 @@ from django_belay.engine.durable.context.async_context import AsyncJobContext, g
 from django_belay.engine.durable.context.sync_context import JobContext, get_context
 from django_belay.engine.durable.history.steps import CostOption, check_step_name
 from django_belay.engine.options import Backoff
+from django_belay.engine.rows import Spawnable
 from django_belay.engine.run import current_run
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
@@ -43,6 +45,7 @@ __all__ = [
     "current_async_context",
     "current_context",
     "current_step",
+    "next_call_was",
     "patched",
     "step",
 ]
@@ -51,6 +54,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _Errors = type[Exception] | Sequence[type[Exception]]
 
 _JOB_OPTIONS = ("timeout", "max_attempts", "backoff", "retry_on", "give_up_on", "wait_in_place")
+# The attribute that has a step's name. Bound methods and the wrappers of other decorators have it too.
+_STEP_NAME = "_belay_step_name"
 
 #: The steps that are defined at module or class level, for the system checks.
 definitions: list[StepDefinition] = []
@@ -109,7 +114,8 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``wait_in_place``: The longest wait that is spent in the current run instead of suspending the job.
       Defaults to 0 for a backoff, and to 5 seconds for ``rate``.
 
-    ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options.
+    ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options. With ``"DEFAULTS": "1.4"``, a step has
+    three attempts and waits in place for 5 seconds.
 
     Raises:
         ConfigurationError: An option is unknown or invalid.
@@ -223,6 +229,7 @@ def _decorate(
         return call.create_coroutine(body) if is_async else call.run(body)
 
     known_steps.register(wrapper, definition)
+    vars(wrapper)[_STEP_NAME] = name
     return markcoroutinefunction(wrapper) if is_async else wrapper
 
 
@@ -294,3 +301,32 @@ async def apatched(name: str) -> bool:
     """Async variant of ``patched()``."""
     attempt = current_attempt.get()
     return attempt is None or await attempt.call_durable(lambda: patched(name))
+
+
+def next_call_was(step_or_job: Callable[..., Any] | str, /) -> bool:
+    """Return whether an earlier run's next call at this point was this step or job.
+
+    Use it to repair a change that was deployed without ``patched()``. It records nothing, and needs no ``await`` in
+    async code. The result is false for a job that has not got this far, and outside a job.
+
+    The next call is a ``@step`` call, a child job or an enqueue of the calling function or task. Waits, sleeps and
+    ``ctx.step()`` calls are passed over, and arguments are not compared. A call without a result counts if it
+    raised an exception, was rolled back, has an undo or read its idempotency key.
+
+    Args:
+        step_or_job: A ``@step`` function, a ``@job`` function, or the name of a step, such as ``"approval"``.
+
+    Raises:
+        ConfigurationError: The argument is none of these, or the caller is in a plain thread or in an event loop that
+            the job has started.
+    """
+    name = step_or_job if isinstance(step_or_job, str) else getattr(step_or_job, _STEP_NAME, None)
+    kinds: tuple[str, ...] = ()
+    if isinstance(step_or_job, Spawnable):
+        name, kinds = None, (step_or_job.definition.kind, *step_or_job.definition.aliases)
+    elif not isinstance(name, str):
+        raise ConfigurationError(
+            f"next_call_was() needs a @step function, a @job function or a step's name, got {step_or_job!r:.60}."
+        )
+    attempt = current_attempt.get() or join_submitter()
+    return attempt is not None and next_call.was_next(attempt, step=name, kinds=kinds)

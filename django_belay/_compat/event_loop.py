@@ -63,6 +63,16 @@ def is_joining(future: object, tasks: Container[object]) -> bool:
     return all(one.done() or is_joining(one, tasks) for one in children) if children else future in tasks
 
 
+def is_awaiting(waiter: asyncio.Task[Any], task: asyncio.Task[Any]) -> bool:
+    """Return whether one task awaits another: directly, in ``gather()`` or at the end of its ``TaskGroup``."""
+    future = get_awaited(waiter)
+    if future is task or task in getattr(future, "_children", ()):
+        return True
+    owners = (getattr(callback, "__self__", None) for callback in list_callbacks(task))
+    groups = (owner for owner in owners if isinstance(owner, asyncio.TaskGroup))
+    return future is not None and any(future is getattr(group, "_on_completed_fut", None) for group in groups)
+
+
 def is_waiting_in(task: asyncio.Task[Any], *modules: ModuleType) -> bool:
     """Return whether a task is suspended in the code of one of these modules."""
     future, frames = get_awaited(task), list(list_frames(task.get_coro()))

@@ -7,6 +7,7 @@ and imports nothing else from ``engine/durable/`` that concerns a run in progres
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -94,7 +95,9 @@ class EnqueueCall:
         # Each recorded result is [job ID, state, whether it was a duplicate, workflow ID].
         self._names, self._recorded = effects.find_any(enqueues.list_identities(attempt, jobs, random_id))
         self._saved_data = _get_saved_data(attempt)
-        self._remember = effects.begin(self._names[0], is_send=True, saved=self._saved_data)
+        self._remember = effects.begin(
+            self._names[0], is_send=True, saved=self._saved_data, kind=jobs[0].kind
+        )
 
     @property
     def is_recorded(self) -> bool:
@@ -141,6 +144,11 @@ class EnqueueCall:
         # A read-only replay has a transaction of its own, which explains nothing about earlier runs.
         in_own_transaction = in_transaction and not self._attempt.steps.is_read_only
         self._effects.check_new(self._description, in_transaction=in_own_transaction)
+        # The same code repeats an enqueue after a rollback or a snooze, and may make another in a step or a handler.
+        may_differ = in_own_transaction or self._effects.last_snooze or sys.exception()
+        calls = self._attempt.calls
+        if calls.history.loaded and is_outside_steps() and not may_differ:
+            calls.repeats.check_job(calls, self._description, is_child=False)
 
     def find_key_prefix(
         self, make_prefix: Callable[[str], str], find_job: Callable[[str], object]

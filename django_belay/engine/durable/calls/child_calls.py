@@ -79,7 +79,10 @@ class ChildCall:
             name, digests = calls.qualify(self._name), self._list_digests()
             record = attempt.steps.find(CALLED + name)
             if record is None:
-                path_checks.check_new_call(calls, f"a call of {self._job.definition.kind}")
+                description = f"a call of {self._job.definition.kind}"
+                path_checks.check_new_call(calls, description)
+                if calls.history.loaded:
+                    calls.repeats.check_job(calls, description)
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 record = attempt.steps.record_step(
                     CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
@@ -88,8 +91,8 @@ class ChildCall:
                 problem = f"called {name!r}, but an earlier run passed different arguments."
                 error = StepMismatch(
                     f"Job {attempt.run.job.id} {problem} "
-                    "Compute changing values, such as the time or a query's results, in a step. If the code has "
-                    "changed, revert the change or guard it with patched(). "
+                    "Compute changing values, such as the time or a query's results, in a step. "
+                    f"{path_checks.GUARD_CHANGE} "
                     f"To repeat the job's work from {name!r} instead, fork it from there."
                 )
                 note_mismatch(error, SPAWN + name, SPAWN + name)

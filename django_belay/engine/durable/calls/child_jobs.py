@@ -18,6 +18,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.cleanup import handlers
+from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
 from django_belay.engine.hooks import call_hook
 from django_belay.engine.keys import keep_former_keys
@@ -59,6 +60,9 @@ class ChildJobs:
         with self._calls.durable(), self._run.engine():
             name = self._calls.qualify(name)
             step_name = names.spawn_step(name)
+            kind = resolve_child(job, self._services.registry)[0]
+            if input_list and self._is_new(name):
+                self._calls.repeats.check_job(self._calls, f"a spawn of {kind}")
             self._calls.link(step_name)
             handlers.note_call(self._calls, step_name, is_named=True)
             identities = self._identify(job, input_list)
@@ -67,7 +71,7 @@ class ChildJobs:
             if self._steps.find(step_name) is None:
                 self._calls.check_cancel()
                 rows = self._build_rows(name, job, input_list)
-                self._begin(name, identities[0])
+                self._begin(name, identities[0], kind)
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
                 self._steps.retry(lambda: self._steps.record_once(step_name, self._insert(name, rows)))
             self._steps.blocks.add(step_name, self._steps)
@@ -78,6 +82,13 @@ class ChildJobs:
             if lost:
                 self.raise_gone(lost)
             return ids
+
+    def _is_new(self, name: str) -> bool:
+        """Return whether an earlier run has made records, but has not begun this spawn."""
+        history = self._steps.history
+        return bool(history.loaded) and history.steps.keys().isdisjoint(
+            (CALLED + name, SPAWN_INPUT + name, SPAWN + name)
+        )
 
     def _identify(self, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[str]:
         services, data = self._services, fingerprint(inputs)
@@ -104,11 +115,12 @@ class ChildJobs:
             )
             self._calls.diverge(problem, path_checks.CURE)
 
-    def _begin(self, name: str, identity: str) -> None:
+    def _begin(self, name: str, identity: str, kind: str) -> None:
         """Record the spawn's identity, unless it has one. Either way, check that the run may continue."""
         history = self._steps.history
         if history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
-            value = {"step": SPAWN + name, "number": 1, "input": identity}
+            path = find_sequence(self._calls.sequence).path
+            value = {"step": SPAWN + name, "number": 1, "input": identity, "kind": kind, "by": path}
             self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.sequence.parents).wrap(value))
         elif CALLED + name not in history.steps or history.is_loaded(CALLED + name):
             self._steps.check_boundary()  # Otherwise, ctx.call() has just checked by writing that record.

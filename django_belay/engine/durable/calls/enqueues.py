@@ -37,6 +37,7 @@ def get_effects(attempt: Attempt) -> SideEffects | None:
         return None
     if isinstance(attempt.calls.stop, Park | Snooze) and not attempt.calls.is_polling:
         attempt.calls.check_suspended()  # A finally block runs again when the job resumes.
+    attempt.calls.check_refused()
     attempt.calls.check_replaced()
     return attempt.effects if attempt.accepts_calls and not attempt.effects.is_full else None
 

@@ -14,17 +14,18 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
+from functools import cached_property
 from itertools import chain, count
 from weakref import ref
 
-from django_belay.contract.job import Job
+from django_belay.contract.job import Job, Step
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.hooks import Hooks, call_hook
 from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records
 from django_belay.records.compensations import Unfinished, find_undone_step
-from django_belay.records.reserved import CALL_KEY, FAILED
+from django_belay.records.reserved import CALL_KEY, FAILED, RETRY
 from django_belay.records.step_history import Header, read_header, read_value
 
 #: Whether each step, by its module and names, has asked for its key on an event loop in this process. Such a step's
@@ -64,6 +65,7 @@ class Keys:
         unfinished = [record for record in self._by_key.values() if not self._has_finished(record)]
         self._unfinished = {(record.path, record.digest): record for record in unfinished}
         self._unreached = {record.call: (record, sources[record]) for record in unfinished}
+        self._earlier_keys = {record.key_name for record in records.values() if record.digest}
 
     def _has_finished(self, record: KeyRecord) -> bool:
         history, call = self._steps.history, record.call
@@ -116,6 +118,37 @@ class Keys:
             for record, step in list(self._unreached.values())
             if not record.path and read_value(step).get("unfinished") != Unfinished.IGNORE
         ]
+
+    def list_unanswered(self) -> list[KeyRecord]:
+        """Return the calls that may have sent their keys without an answer, and that this run has not reached."""
+        return [record for record, _ in list(self._unreached.values()) if record in self._unanswered]
+
+    def find_passed(self, sequence: CallSequence) -> str | None:
+        """Return the first of those whose position another call in this sequence has taken."""
+        own = (record.call for record in self.list_unanswered() if record.path == sequence.path)
+        return next((call for call in own if int(call.rpartition("#")[2]) <= sequence.steps), None)
+
+    @cached_property
+    def _unanswered(self) -> set[KeyRecord]:
+        return {
+            record
+            for record, step in list(self._unreached.values())
+            if record.digest
+            and read_value(step).get("unfinished") != Unfinished.IGNORE
+            and not any(self._has_ended(parent, step) for parent in (read_header(step) or Header()).parents)
+        }
+
+    def _has_ended(self, parent: str, step: Step) -> bool:
+        """Return whether the attempt of a step that made a record has ended. Its next one may take another branch."""
+        history = self._steps.history
+        if parent in history.steps or FAILED + parent in history.steps or parent in history.bypassed:
+            return True
+        retries = (name for name in history.nested_in(parent) if name.startswith(f"{RETRY}{parent}:"))
+        return any(history.get_position(name) > history.get_position(step.name) for name in retries)
+
+    def is_new(self, record: KeyRecord) -> bool:
+        """Return whether no earlier run has had this key."""
+        return record.key_name not in self._earlier_keys
 
     def choose(self, call: str, path: str, digest: str) -> KeyRecord:
         """Choose the key of a call that is running."""

@@ -33,6 +33,7 @@ from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.keys import Keys
+from django_belay.engine.durable.calls.repeats import Refused, Repeats
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
@@ -54,6 +55,7 @@ from django_belay.records.reserved import EFFECTS, GAP, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
 if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.next_call import StepPositions
     from django_belay.engine.durable.waits.messages import MessageWait
 
 #: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
@@ -123,6 +125,7 @@ class Calls:
         undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         followed: The new model instances that steps have received, by their ``_state``.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
+        step_positions: The steps of earlier runs by position, once ``next_call_was()`` has needed them.
         is_polling: Whether the job's own code has snoozed it.
     """
 
@@ -157,7 +160,9 @@ class Calls:
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
+        self.step_positions: StepPositions | None = None
         self._keys: Keys | None = None
+        self._repeats: Repeats | None = None
 
     @property
     def history(self) -> History:
@@ -169,6 +174,20 @@ class Calls:
             if self._keys is None:
                 self._keys = Keys(self.steps)
             return self._keys
+
+    @property
+    def repeats(self) -> Repeats:
+        with self.numbering_lock:
+            if self._repeats is None:
+                checks_guards = self._services.options.strict_replay == "freeze"
+                self._repeats = Repeats(self._run, self, checks_guards=checks_guards)
+            return self._repeats
+
+    def check_refused(self, step: str | None = None) -> None:
+        """Keep a step, by default the caller's or else the job, from going on after it has caught a refusal."""
+        refused = self._repeats.refused if self._repeats else ()
+        if refused and (step or ("", *self.sequence.parents)[-1]) in refused:
+            raise Refused
 
     @property
     def sequence(self) -> CallSequence:

@@ -16,7 +16,14 @@ from django_belay.records.step_history import without_until
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
 
-CURE = "Read changing values, such as a model's status, a query's results or the time, in a step. Guard a code change with patched()."
+CURE = (
+    "Read changing values, such as a model's status, a query's results or the time, in a step. Guard a code change "
+    "with patched(). If jobs have already run the changed code, use next_call_was()."
+)
+GUARD_CHANGE = (
+    "If the code has changed, revert the change or guard it with patched(). If jobs have already run the changed "
+    "code, use next_call_was()."
+)
 #: Replaces the advice to change the code of a job that has a ``GAP`` record.
 AFTER_RESTORE = "The journal was restored from a backup that may lack some of this job's calls."
 

@@ -15,7 +15,7 @@ from uuid import uuid4
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls import earlier, path_checks
 from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.legacy import matching as legacy
@@ -59,6 +59,15 @@ class Held(NamedTuple):
     is_concurrent: bool
 
 
+class Enqueue(NamedTuple):
+    """An earlier run's enqueue. Releases before 1.4 don't record its kind."""
+
+    order: int
+    path: str
+    kind: str | None
+    job_id: int
+
+
 class SideEffects:
     """The side effects of one run and of the runs before it.
 
@@ -88,6 +97,8 @@ class SideEffects:
         # and the new call that the run made at the same place.
         self._unmatched: dict[int, tuple[str, set[str]]] = {}
         self._replaced: dict[int, tuple[str, set[str]]] = {}
+        # The enqueues of earlier runs that this run has not repeated, by call and in order.
+        self._enqueues: dict[str, Enqueue] = {}
         self.replies: dict[str, bool] = {}
         self.held: dict[str, Held] = {}
 
@@ -109,6 +120,7 @@ class SideEffects:
             call = next((name for name in names if f"{name}:0" in self._results), None)
             if call is None:
                 return names, []
+            self._enqueues.pop(call, None)
             if path_checks.is_concurrent(self._calls) or not self._is_past(call):
                 break
         index = self._results[f"{call}:0"][1]
@@ -126,9 +138,9 @@ class SideEffects:
             for index, name in enumerate(self._names[start:], start):
                 self._unrecorded = 0
                 if name.startswith(SNOOZED):
-                    self._results, self._unmatched, self.last_snooze = {}, {}, name
+                    self._results, self._unmatched, self._enqueues, self.last_snooze = {}, {}, {}, name
                 elif name.startswith(FORCED):  # The job need not repeat the calls of its exception handler.
-                    self._unmatched = {}
+                    self._unmatched, self._enqueues = {}, {}
                 elif name.startswith(EFFECTS):
                     self._read_record(index, read_value(steps[name]))
                 elif name.startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
@@ -137,10 +149,22 @@ class SideEffects:
     def _read_record(self, index: int, results: dict[str, JSON]) -> None:
         unfinished = results.pop("unfinished")
         recorded_path, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
+        kinds = results.pop("kinds", {})
         self._results |= {key: (result, index, unfinished) for key, result in results.items()}
         self.saved |= sends
         if sends and self._calls.history.is_loaded(self._names[index]):
             self._unmatched[index] = recorded_path, set(sends)
+            for call in legacy.list_enqueues(results):
+                self._enqueues[call] = Enqueue(index, recorded_path, kinds.get(call), results[f"{call}:0"][0])
+
+    def find_next_enqueue(self, sequence: CallSequence) -> Enqueue | None:
+        """Return the first enqueue that an earlier run made in a sequence, and that this run has not passed."""
+        self.read_records()
+        is_alone = earlier.is_alone(self._calls)
+        for call, enqueue in list(self._enqueues.items()):
+            if earlier.is_ahead(enqueue.path, sequence) and not (is_alone and self._is_past(call)):
+                return enqueue
+        return None
 
     def _is_past(self, call: str) -> bool:
         """Return whether the run has made the durable call that followed a recorded call."""
@@ -164,7 +188,9 @@ class SideEffects:
             if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):
                 self._replaced[index] = description, sends
 
-    def begin(self, call: str, *, is_send: bool = False, saved: str | None = None) -> Callable[..., None]:
+    def begin(
+        self, call: str, *, is_send: bool = False, saved: str | None = None, kind: str | None = None
+    ) -> Callable[..., None]:
         """Start a call that no earlier run has recorded, and return a function to call with its results."""
         calls, sequence = self._calls, find_sequence(self._calls.sequence)
 
@@ -182,12 +208,16 @@ class SideEffects:
                     record.value[f"{call}:{number}"] = result
                     if is_send and number == 0:
                         record.value["sends"][1][call] = saved
+                    if kind and number == 0:
+                        record.value.setdefault("kinds", {})[call] = kind
 
         return remember if self._unrecorded < MAX_UNRECORDED else lambda *_: None
 
     def _can_extend(self, record: DeferredRecord, sequence: CallSequence) -> bool:
         """Return whether another result can join a record: it is the caller's, is not yet written, and has room."""
-        results = len(record.value) - 2  # The other keys are "unfinished" and "sends".
+        results = (
+            len(record.value) - 2 - ("kinds" in record.value)
+        )  # The others are "unfinished" and "sends".
         return (
             record.sequence is sequence and self._calls.is_deferred(record) and results < RESULTS_PER_RECORD
         )

@@ -38,6 +38,7 @@ from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.new_instances import LOST, find_new_instances, select_instances
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import forced, keys, path_checks, step_retries
+from django_belay.engine.durable.calls.repeats import Refused
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -55,6 +56,7 @@ from django_belay.engine.durable.history.stored_exceptions import decode_excepti
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
+from django_belay.engine.mismatches import note_difference
 from django_belay.engine.outcomes import delay_after, has_retry_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
@@ -69,13 +71,13 @@ from django_belay.exceptions import (
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.call_keys import KeyRecord
+from django_belay.records.compensations import is_work
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
 from django_belay.registry import JobOptions
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
-_GUARD_CHANGE = "If the code has changed, revert the change or guard it with patched()."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,6 +187,7 @@ class StepCall:
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
         self._has_lost_key = self._is_in_function = self._owes_key_record = False
+        self._runner: object = None  # The task or thread that runs the call.
         # The name of the key record that was stored before this attempt, until the attempt asks for its key.
         self._unused_record: str | None = None
         self._attempt_started_s = 0.0
@@ -223,7 +226,7 @@ class StepCall:
         return self._calls.keys.choose(self._name, self._outer.path, self._digest)
 
     def run(self, function: Callable[[], Any]) -> Any:
-        self._outer.batch = 0
+        self._outer.batch, self._runner = 0, get_caller()
         # Naming the call may have ended a replay, during which no markers are written.
         with self._calls.durable(has_markers=not self._history.loaded):
             if self._is_recorded():
@@ -279,6 +282,9 @@ class StepCall:
                 if keys.asks_on_loop.get(self._definition.identifier):
                     self._store_key_in_advance()
                 return self._decode(self._steps.perform(self._spec, body))
+        except Refused:
+            self._note_refusal()
+            raise
         except Exception as error:
             self._settle_key()
             self._retry(error)
@@ -294,7 +300,7 @@ class StepCall:
         return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        self._outer.batch = 0
+        self._outer.batch, self._runner = 0, get_caller()
         coordinator = self._attempt.coordinator
         if self._calls.caught:
             async with coordinator.in_order():
@@ -359,6 +365,9 @@ class StepCall:
                 value = await self._attempt.perform_async(self._spec, body)
                 keys.asks_on_loop.setdefault(self._definition.identifier, False)
                 return self._decode(value)
+        except Refused:
+            await call(self._note_refusal)
+            raise
         except (Exception, asyncio.CancelledError) as error:
             if self._unused_record or self._owes_key_record:
                 await call(self._settle_key)
@@ -369,10 +378,30 @@ class StepCall:
             self._nested_errors.clear()
 
     def _declare_undo(self) -> None:
+        # Without a digest, the record does not entitle the call to its key in the next run.
+        record = self._key_record._replace(digest="") if self._find_unanswered() else self._key_record
         self._first_declaration = undo.declare(
-            self._attempt, self._definition, self._header, self._values, self._key_record
+            self._attempt, self._definition, self._header, self._values, record
         )
-        self._store_key()  # Unless the declaration has it.
+        if record.digest:
+            self._store_key()  # Unless the declaration has it.
+
+    def _find_unanswered(self) -> str | None:
+        """Return the earlier run's call that keeps this one from getting a key, if any."""
+        calls = self._calls
+        if not (self._history.loaded and calls.keys.has_unfinished and calls.keys.is_new(self._key_record)):
+            return None
+        if calls.keys.is_stored(self._key_record):  # An earlier attempt in this run has got it.
+            return None
+        return calls.repeats.find_unanswered(calls, self._outer, self._runner)
+
+    def _note_refusal(self) -> None:
+        """Keep an attempt that was stopped before its work from being undone."""
+        self._settle_key()
+        declaration, self._first_declaration = self._first_declaration, None
+        has_work = any(map(is_work, self._history.nested_in(self._name)))
+        if declaration and not has_work and self._name in self._calls.repeats.refused:
+            undo.note_no_effect(self._attempt, self._header, declaration)
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
@@ -468,6 +497,10 @@ class StepCall:
         return keys.format_key(self._attempt.job, self._key_record.key_name)
 
     def _record_key(self) -> None:
+        unanswered = self._is_in_function and self._find_unanswered()
+        if unanswered:
+            action = f"asked for the idempotency key of step {self._name!r}"
+            self._calls.repeats.refuse_for(self._calls, unanswered, action, self._inner_header.parents)
         self._unused_record = None
         self._check_key()
         if find_running_loop() is None:
@@ -488,13 +521,14 @@ class StepCall:
             f"idempotency key, because {former!r} has since used that key with other arguments."
         )
         guard = "Guard a new call of the same step with patched()."
-        if self._steps.divergences.freezes:
+        if self._steps.divergences.freezes or self._steps.divergences.freezes_on_error:
             self._has_lost_key = True
             error = StepMismatch(
                 f"{problem} Check with the service which of the two calls had its effect, and make up for a "
                 f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
                 f"cancel it, which runs its compensations. {guard}"
             )
+            note_difference(error, problem)
             raise self._calls.request_stop(self._calls.mismatch(error, problem))
         self._steps.divergences.warn(problem, f"Check whether each had its effect once. {guard}")
 
@@ -512,7 +546,7 @@ class StepCall:
             return self._calls.keys.store(self._key_record, self._outer.parents)
 
     def _store_key_in_advance(self) -> None:
-        self._unused_record = self._store_key()
+        self._unused_record = None if self._find_unanswered() else self._store_key()
 
     def _settle_key(self) -> None:
         """After a failed attempt, make the key's record count if and only if the key was read."""
@@ -555,7 +589,7 @@ class StepCall:
                 )
         for parameter, _ in differences:
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
-            self._calls.diverge(problem, f"{_COMPUTE_IN_STEP} {_GUARD_CHANGE}")
+            self._calls.diverge(problem, f"{_COMPUTE_IN_STEP} {path_checks.GUARD_CHANGE}")
 
     def _align_instances(self, recorded: Header) -> set[str]:
         """Make new instances comparable with the record. Return the parameters for which that is impossible."""
@@ -580,6 +614,7 @@ class StepCall:
     def _note_return(self, started_at: datetime) -> None:
         if self._has_lost_key:  # The function has caught the mismatch, so its result must not be recorded.
             self._calls.check_stop()
+        self._calls.check_refused(self._name)
         self._has_returned = True
         duration = self._services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
@@ -636,8 +671,8 @@ class StepCall:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
         error = StepMismatch(
-            f"Job {self._run.job.id} called step {self._name!r}, but {problem}{detail}. {advice}{_GUARD_CHANGE} "
-            f"To repeat the job's work from {origin} instead, fork it from there."
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}{detail}. {advice}"
+            f"{path_checks.GUARD_CHANGE} To repeat the job's work from {origin} instead, fork it from there."
         )
         if recorded:
             note_mismatch(error, recorded.call, self._name)
@@ -738,6 +773,9 @@ class StepCall:
                 until = self._calls.backoffs.get_end(retry)
                 if until > self._services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
+            if self._history.loaded and not self._has_started_before():
+                action = f"called step {self._name!r}"
+                self._calls.repeats.check_guards(self._calls, action, self._outer, self._runner)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
             services = self._services
@@ -748,6 +786,9 @@ class StepCall:
         if self._instances:
             self._header.instances = self._inner_header.instances = self._instances.start()
             self._header.has_restored = self._inner_header.has_restored = self._instances.has_restored
+
+    def _has_started_before(self) -> bool:
+        return self._header.position in self._history.calls or self._steps.has_run_before(self._name)
 
     def _note_nested_error(self, error: Exception) -> None:
         if self._outer.step and self._services.options.step_defaults:

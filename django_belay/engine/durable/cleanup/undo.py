@@ -125,6 +125,11 @@ def note_error(
     inner = attempt.steps.history.nested_in(header.call)
     if any(name.startswith(RETRY) and not name.startswith(f"{RETRY}{header.call}:") for name in inner):
         return  # The error may come from the last attempt of an inner step, and says nothing of the others.
+    note_no_effect(attempt, header, declaration)
+
+
+def note_no_effect(attempt: Attempt, header: Header, declaration: Step) -> None:
+    """Mark the declaration of a call's only attempt as having had no effect. This blocks."""
     with attempt.run.engine():
         version = compensations.name_version(attempt, get_call(declaration.name))
         value = {**read_value(declaration), "unfinished": Unfinished.IGNORE.value}

@@ -164,6 +164,7 @@ def send_once(
     The first of ``contents`` identifies the call. An earlier run may have recorded it under one of the others.
     """
     attempt.calls.check_suspended()
+    attempt.calls.check_refused()
     attempt.calls.check_replaced()
     effects, watch = attempt.effects, attempt.services.hooks.watch_transactions
     [call, *_], found = effects.find_any(contents)

@@ -1,0 +1,164 @@
+"""Freeze a job before changed code repeats its work under another name.
+
+The step history matches a call only with the record at its own position, so it misses two ways to pay twice:
+
+- A job has taken the new branch of a guard into a child job, and a worker with the old code resumes it. The old
+  branch's step has no record, so it would run. See ``check_guards()``.
+- A payment was unanswered when its step was renamed or moved into a child job. The new call would get another
+  idempotency key. See ``find_unanswered()``.
+
+Both rules consider only the sequences that the new call holds up, because any other may still reach its own calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from typing import TYPE_CHECKING, NoReturn
+
+from django_belay.engine.durable.calls import earlier
+from django_belay.engine.durable.calls.sequences import CallSequence, get_caller
+from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
+from django_belay.engine.durable.history.index import RUN_DEPENDENT
+from django_belay.engine.mismatches import note_difference
+from django_belay.engine.run import Run
+from django_belay.exceptions import Interrupt, StepMismatch
+from django_belay.records.final_work import advise_fork
+from django_belay.records.reserved import AWAIT, CHILDREN_WAIT, CLEANUP, FORCED, PATCH, STARTED
+from django_belay.records.step_history import Header, join_path, read_header, read_value, without_until
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.matching import Calls
+
+
+class Refused(Interrupt):
+    """Unwinds the job from a call that may repeat its work. The run then ends with a ``StepMismatch``.
+
+    An ``except Exception`` block would get that error, and could pay by other means or request a refund.
+    """
+
+
+class Repeats:
+    """The checks of one resumed run.
+
+    Attributes:
+        refused: The steps that a refused call was in, and ``""`` for the job's function.
+    """
+
+    def __init__(self, run: Run, calls: Calls, *, checks_guards: bool) -> None:
+        self._run, self._history = run, calls.history
+        self._checks_guards = checks_guards
+        self._freezes_on_error = calls.steps.divergences.freezes_on_error
+        self.children = earlier.Children(calls)
+        self.refused: set[str] = set()
+
+    def _is_exempt(self, calls: Calls) -> bool:
+        """Cleanup leaves the job's path on purpose, and another framework's task need not follow one."""
+        is_cleanup = calls.cleanup.is_requested or self._run.job.kind.startswith(CLEANUP)
+        return is_cleanup or self._run.definition.extension is not None
+
+    def check_job(self, calls: Calls, description: str, *, is_child: bool = True) -> None:
+        """Refuse a call that has no record, and that starts another job."""
+        sequence = find_sequence(calls.sequence)
+        if not is_caller(sequence):
+            return
+        if is_child:
+            self.check_guards(calls, f"made {description}", sequence, get_caller())
+        unanswered = self.find_unanswered(calls, sequence, get_caller())
+        if unanswered:
+            self.refuse_for(calls, unanswered, f"made {description}", sequence.parents)
+
+    def check_guards(self, calls: Calls, action: str, sequence: CallSequence, runner: object) -> None:
+        """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
+        if not self._checks_guards or self._is_exempt(calls):
+            return
+        for marker, order in self._markers.items():
+            call = (
+                None if marker in self._history.used else self._find_guarded(calls, order, sequence, runner)
+            )
+            if call:
+                self.refuse(
+                    calls,
+                    f"{action} without reaching {call!r}, which an earlier run reached after the patch marker "
+                    f"{marker.removeprefix(PATCH)!r}.",
+                    "Code from before that guard can't resume the job, so run it with code that has the guard. If "
+                    "the call is new, guard it with patched() too.",
+                    sequence.parents,
+                )
+
+    @cached_property
+    def _names(self) -> list[str]:
+        return list(self._history.steps)[: self._history.loaded]
+
+    @cached_property
+    def _markers(self) -> dict[str, int]:
+        """The position of each marker that chose a new branch."""
+        markers: dict[str, int] = {}
+        for order, name in enumerate(self._names):
+            if name.startswith(FORCED):  # The job need not return to the guards in its exception handler.
+                markers.clear()
+            elif name.startswith(PATCH) and read_value(self._history.steps[name]):
+                markers[name] = order
+        return markers
+
+    def _find_guarded(self, calls: Calls, order: int, sequence: CallSequence, runner: object) -> str | None:
+        """Return a child job or a signal wait that the caller has not reached, and that follows a marker.
+
+        Once the run has read a later record, the guard may just have been removed, and a step added further on. Only
+        ``FREEZE_ON_ERROR`` prefers to freeze that job, and only for a child job.
+        """
+        skipped = list(self._iter_skipped(order))
+        for outer in earlier.iter_held_up(sequence, runner):
+            for child in self.children.iter_ahead(calls, outer):
+                if child.order > order and (self._freezes_on_error or child.order <= order + len(skipped)):
+                    return child.name
+        marker = read_header(self._history.steps[self._names[order]]) or Header()
+        if marker.parents != sequence.parents or not earlier.is_alone(calls):
+            return None
+        waits = (name for name in skipped if name.startswith(AWAIT) and not name.startswith(CHILDREN_WAIT))
+        return next(map(without_until, waits), None)
+
+    def _iter_skipped(self, order: int) -> Iterator[str]:
+        """Yield the records after a marker, up to the first that this run has read."""
+        for name in map(self._names.__getitem__, range(order + 1, len(self._names))):
+            if without_until(name) in self._history.used and not name.startswith(RUN_DEPENDENT):
+                return
+            yield name
+
+    def find_unanswered(self, calls: Calls, sequence: CallSequence, runner: object) -> str | None:
+        """Return an earlier run's unanswered call that had a key, and that a new call in ``runner`` may replace."""
+        if not self._freezes_on_error or self._is_exempt(calls):
+            return None
+        passed = calls.keys.find_passed(sequence)
+        if passed:
+            return passed
+        for record in calls.keys.list_unanswered():
+            for outer in earlier.iter_held_up(sequence, runner):
+                if earlier.is_ahead(record.path, outer) or self._is_in_later_step(record.path, outer):
+                    return record.call
+        return None
+
+    def _is_in_later_step(self, path: str, sequence: CallSequence) -> bool:
+        """Return whether a path is in a ``@step`` call that a sequence has yet to make."""
+        head = earlier.get_head(path, sequence)
+        marker = STARTED + join_path(sequence.path, head)
+        return "#" in head and marker in self._history.steps and marker not in self._history.used
+
+    def refuse_for(self, calls: Calls, unanswered: str, action: str, steps: tuple[str, ...]) -> NoReturn:
+        fork = "If the service shows that it had no effect, you can fork the job instead."
+        fork = advise_fork(self._run.job.id, list(self._history.steps.values()), fork)
+        self.refuse(
+            calls,
+            f"{action} without reaching {unanswered!r}, which an earlier run started and got no answer from.",
+            "The new call may repeat that one's effect. Revert the change, or use next_call_was() to let this job "
+            f"finish {unanswered!r} first. {fork}",
+            steps,
+        )
+
+    def refuse(self, calls: Calls, problem: str, advice: str, steps: tuple[str, ...]) -> NoReturn:
+        """Stop the run with a mismatch that freezes the job, whatever ``STRICT_REPLAY`` is."""
+        error = StepMismatch(f"Job {self._run.job.id} {problem} {advice}")
+        note_difference(error, f"It {problem}")
+        self.refused.update(["", *steps])
+        calls.request_stop(calls.mismatch(error, f"It {problem}"))
+        raise Refused(f"It {problem}")

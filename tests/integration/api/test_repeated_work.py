@@ -1,0 +1,670 @@
+"""A job freezes before changed code repeats its work under another name, and unchanged code never does."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+from django_belay import (
+    apatched,
+    current_context,
+    current_step,
+    job,
+    next_call_was,
+    patched,
+    replay,
+    step,
+)
+from django_belay.engine.durable.calls import keys
+from django_belay.engine.durable.concurrency import activity
+from django_belay.exceptions import Cancel, Fail, StepMismatch
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import ado, deploy, do, done, fail_once, finish, last_error, later, start
+
+clock = programs.clock
+pytestmark = pytest.mark.needs_owner
+
+#: The first key of each payment, and the payments whose next request gets no answer.
+paid, unanswered = {}, set()
+freeze = override_belay(STRICT_REPLAY="freeze")
+freeze_on_error = override_belay(FREEZE_ON_ERROR=True)
+
+
+@pytest.fixture(autouse=True)
+def service(monkeypatch):
+    paid.clear()
+    unanswered.clear()
+    monkeypatch.setattr(keys, "asks_on_loop", {})
+    monkeypatch.setattr(activity, "TASK_DELAY_S", 0.2)  # How long a replay waits for a call that never comes.
+
+
+def send(what):
+    paid.setdefault(current_step().idempotency_key, what)
+    if what in unanswered:
+        unanswered.remove(what)
+        raise TimeoutError
+
+
+def payments():
+    return sorted(paid.values())
+
+
+def freezes(handle):
+    with pytest.raises(StepMismatch):
+        finish(handle)
+    return handle.refresh().state == "paused"
+
+
+def resume(handle, function):
+    deploy(function)
+    handle.unfreeze()
+    return finish(handle)
+
+
+@step
+def pay(what):
+    send(what)
+
+
+@step
+def renamed(what):
+    send(what)
+
+
+@step
+async def apay(what):
+    send(what)
+
+
+@step
+async def arenamed(what):
+    send(what)
+
+
+@step
+def refund(what):
+    done.append(f"refund {what}")
+
+
+@step(undo=refund, undo_unfinished=True)
+def undoable(what):
+    send(what)
+
+
+@step(undo=refund, undo_unfinished=True)
+async def aundoable(what):
+    send(what)
+
+
+@step(undo=refund)
+def reserve(what):
+    done.append(what)
+
+
+@step
+def checkout(what):
+    pay(what)
+
+
+@step
+def create(name):
+    Group.objects.create(name=name)
+
+
+@job(kind="programs.payout")
+def payout(what):
+    pay(what)
+
+
+def wait():
+    current_context().wait_signal("go")
+
+
+def call(what):
+    current_context().call(payout, what)
+
+
+def spawn(what):
+    current_context().spawn(what, payout, {"what": what})
+
+
+class TestGuards:
+    @pytest.mark.parametrize(("old", "new"), [(pay, call), (pay, spawn), (spawn, call), (checkout, call)])
+    @freeze
+    def test_old_code_freezes_before_it_pays_again(self, old, new):
+        def guarded():
+            do("hold")
+            (new if patched("payout-job") else old)("host")
+            wait()
+
+        handle = start(guarded)
+        deploy(lambda: [do("hold"), old("host"), wait()])
+        assert "after the patch marker 'payout-job'" in replay(handle.id).difference
+        assert (freezes(handle), payments()) == (True, ["host"])
+        assert (resume(handle, guarded), payments()) == ("succeeded", ["host"])
+
+    @freeze
+    def test_old_code_freezes_inside_a_step(self):
+        def job(work):
+            return lambda: step(name="settle")(lambda: [work("host"), wait()])()
+
+        handle = start(job(lambda what: patched("payout-job") and call(what)))
+        deploy(job(pay))
+        assert (freezes(handle), payments()) == (True, ["host"])
+
+    @freeze
+    def test_old_code_freezes_before_concurrent_payments(self):
+        async def new(ctx):
+            await apatched("payout-job")
+            await asyncio.gather(ctx.call(payout, "a"), ctx.call(payout, "b"))
+            await ctx.wait_signal("go")
+
+        async def old():
+            await asyncio.gather(apay("a"), apay("b"))
+
+        handle = start(new)
+        deploy(old)
+        assert (freezes(handle), payments()) == (True, ["a", "b"])
+
+    @freeze
+    def test_old_code_does_not_pay_without_a_guarded_wait(self):
+        handle = start(lambda: [patched("approval") and wait(), pay("host")])
+        deploy(lambda: pay("host"))
+        assert (freezes(handle), payments()) == (True, [])
+
+    @pytest.mark.parametrize("is_on", [False, True])
+    @freeze
+    def test_child_job_further_from_the_guard_counts_with_freeze_on_error(self, is_on):
+        """The same history results if a guard was removed, and a step was then added before a child job."""
+        handle = start(lambda: [patched("x"), do("hold"), call("host"), wait()])
+        deploy(lambda: [do("hold"), do("added"), call("host"), wait()], freeze_on_error=is_on)
+        assert freezes(handle) if is_on else finish(handle) == "succeeded"
+        assert ("added" in done) is not is_on
+
+    @pytest.mark.parametrize("strict", [False, True])
+    def test_rule_needs_freeze(self, strict):
+        with override_belay(STRICT_REPLAY=strict):
+            handle = start(lambda: [patched("x"), call("host"), wait()])
+            deploy(lambda: [do("added"), call("host"), wait()])
+            assert finish(handle) == "succeeded"
+
+
+def in_loop(guard):
+    for what in "ab":
+        guard()
+        call(what)
+        do(what)
+        wait() if what == "a" else None
+
+
+def in_step(guard):
+    step(name="settle")(lambda: [guard(), call("a"), wait(), do("a")])()
+    do("b")
+
+
+def rolled_back(guard):
+    guard()
+    with transaction.atomic():
+        create("a")
+        call_later = current_context().spawn("later", later, {"what": "a"})
+        fail_once()
+    return call_later
+
+
+def after_caught_named_step(guard):
+    with suppress(ConnectionError):
+        current_context().step("optional", step(name="inner")(lambda: fail_once(object())))
+    guard()
+    call("a")
+    wait()
+
+
+def polling(guard):
+    guard()
+    if not done:
+        done.append("polled")
+        current_context().step("poll", int)
+        current_context().sleep("pause", 1)
+    do("a")
+
+
+def beside_thread(guard):
+    guard()
+    has_spawned = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(step(name="slow")(lambda: [has_spawned.wait(10), fail_once()]))
+        spawn("a")
+        has_spawned.set()
+        future.result()
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize(
+    "program", [in_loop, in_step, rolled_back, after_caught_named_step, polling, beside_thread]
+)
+@freeze
+@freeze_on_error
+def test_guard_can_stay_or_be_removed(program, is_removed):
+    handle = start(lambda: program(lambda: patched("x")))
+    deploy(lambda: program(lambda: is_removed or patched("x")))
+    assert finish(handle) == "succeeded"
+    assert not any("difference" in entry for entry in handle.job.errors)
+
+
+@pytest.mark.parametrize("shape", ["gather", "background"])
+@freeze
+@freeze_on_error
+def test_guard_before_concurrent_tasks_can_be_removed(shape):
+    def job(has_guard):
+        async def main(ctx):
+            has_spawned = asyncio.Event()
+
+            @step
+            async def slow():
+                await has_spawned.wait()
+                fail_once()
+
+            async def start_child():
+                await asyncio.sleep(0.01)
+                await ctx.spawn("a", payout, {"what": "a"})
+                has_spawned.set()
+
+            if has_guard:
+                await apatched("x")
+            if shape == "gather":
+                await asyncio.gather(slow(), start_child())
+            else:
+                task = asyncio.create_task(slow())
+                await start_child()
+                await task
+
+        return main
+
+    handle = start(job(True))
+    deploy(job(False))
+    assert (finish(handle), payments(), len(handle.job.errors)) == ("succeeded", ["a"], 1)
+
+
+@freeze
+@freeze_on_error
+def test_step_can_be_added_before_a_wait_after_a_guard_was_removed():
+    handle = start(lambda: [patched("x"), do("hold"), wait()])
+    deploy(lambda: [do("hold"), do("added"), wait()])
+    assert finish(handle) == "succeeded"
+
+
+@freeze
+@freeze_on_error
+def test_false_marker_does_not_count(clock):
+    handle = start(lambda ctx: [ctx.sleep("pause", 5), wait()])
+    deploy(lambda ctx: [patched("x"), ctx.sleep("pause", 5), wait()])
+    clock.advance(5)
+    drain()
+    deploy(lambda ctx: [ctx.sleep("pause", 5), do("added"), wait()])
+    assert finish(handle) == "succeeded"
+
+
+@freeze
+@freeze_on_error
+def test_cancellation_handler_runs_under_old_code():
+    def job(*calls):
+        def main():
+            try:
+                do("hold")
+                [one() for one in calls]
+            except Cancel:
+                pay("fee")
+                raise
+
+        return main
+
+    handle = start(job(lambda: patched("x"), wait))
+    deploy(job(lambda: do("old")))
+    handle.cancel()
+    drain()
+    assert (payments(), done) == (["fee"], ["hold"])
+
+
+def start_unanswered(function, **options):
+    unanswered.add("host")
+    return start(function, **options)
+
+
+def pay_by_other_means(what):
+    @step
+    def careful(what):
+        try:
+            send(what)
+        except Exception:
+            done.append("paid in cash")
+
+    careful(what)
+
+
+def request_refund(what):
+    try:
+        renamed(what)
+    except BaseException:
+        later.enqueue("refund")
+
+
+def swallow(what):
+    @step
+    def careless(what):
+        with suppress(BaseException):
+            send(what)
+
+    careless(what)
+
+
+def give_up(what):
+    try:
+        renamed(what)
+    except BaseException:
+        raise Fail("not paid") from None
+
+
+def retried(what):
+    step(name="retried", max_attempts=3, backoff=[0])(send)(what)
+
+
+def wrapped(what):
+    step(name="wrapper")(lambda: renamed(what))()
+
+
+class TestUnanswered:
+    @pytest.mark.parametrize("strict", [False, "freeze"])
+    @pytest.mark.parametrize(
+        "new",
+        [
+            renamed,
+            undoable,
+            call,
+            spawn,
+            payout.enqueue,
+            pay_by_other_means,
+            request_refund,
+            swallow,
+            give_up,
+            retried,
+        ],
+        ids=lambda function: function.__name__,
+    )
+    @freeze_on_error
+    def test_job_freezes_until_the_change_is_reverted(self, new, strict):
+        with override_belay(STRICT_REPLAY=strict):
+            handle = start_unanswered(lambda: pay("host"))
+            deploy(lambda: new("host"))
+            assert (freezes(handle), payments(), done) == (True, ["host"], [])
+            assert "without reaching 'pay#1'" in last_error(handle)
+            assert (resume(handle, lambda: pay("host")), payments(), done) == ("succeeded", ["host"], [])
+
+    def test_rule_needs_the_option(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: renamed("host"))
+        assert (finish(handle), payments()) == ("succeeded", ["host", "host"])
+
+    @pytest.mark.parametrize(("old", "new"), [(pay, wrapped), (checkout, spawn)])
+    @freeze_on_error
+    def test_call_inside_another_step(self, old, new):
+        handle = start_unanswered(lambda: old("host"))
+        deploy(lambda: new("host"))
+        assert (freezes(handle), payments()) == (True, ["host"])
+
+    @freeze_on_error
+    def test_added_call_of_the_same_step(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: [pay("cleaner"), pay("host")])
+        assert (freezes(handle), payments()) == (True, ["host"])
+
+    @pytest.mark.parametrize("shape", ["await", "gather", "group", "task"])
+    @pytest.mark.parametrize("new", ["step", "undo", "child"])
+    @freeze_on_error
+    def test_async_job(self, shape, new):
+        def job(make):
+            async def main(ctx):
+                async def settle():
+                    await make(ctx)
+
+                if shape == "group":
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(make(ctx))
+                elif shape == "await":
+                    await make(ctx)
+                else:
+                    await asyncio.gather(settle() if shape == "task" else make(ctx), ado("mail"))
+
+            return main
+
+        calls = {
+            "step": lambda ctx: arenamed("host"),
+            "undo": lambda ctx: aundoable("host"),
+            "child": lambda ctx: ctx.call(payout, "host"),
+        }
+        handle = start_unanswered(job(lambda ctx: apay("host")))
+        deploy(job(calls[new]))
+        assert (freezes(handle), payments()) == (True, ["host"])
+        assert (resume(handle, job(lambda ctx: apay("host"))), payments()) == ("succeeded", ["host"])
+
+    @freeze_on_error
+    def test_cancelling_does_not_undo_the_refused_call(self):
+        handle = start_unanswered(lambda: [reserve("room"), pay("host")])
+        deploy(lambda: [reserve("room"), undoable("host")])
+        assert freezes(handle)
+        handle.cancel()
+        drain()
+        assert done == ["room", "refund room"]
+
+    @pytest.mark.parametrize("added", [[], ["screen"]])
+    @freeze_on_error
+    def test_intended_change_continues_with_next_call_was(self, added):
+        def repaired():
+            list(map(do, added))
+            pay("host") if next_call_was(pay) else undoable("host")
+            wait()
+
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: [*map(do, added), undoable("host")])
+        assert freezes(handle)
+        assert (resume(handle, repaired), payments()) == ("succeeded", ["host"])
+
+    @pytest.mark.parametrize("old", [pay, undoable])
+    @freeze_on_error
+    def test_intended_change_continues_in_a_fork(self, old):
+        handle = start_unanswered(lambda: [do("hold"), old("host")])
+        deploy(lambda: [do("hold"), renamed("other")])
+        assert freezes(handle)
+        assert (finish(handle.fork()), payments(), done) == ("succeeded", ["host", "other"], ["hold"])
+
+    @freeze_on_error
+    def test_release_check_reports_a_child_job(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: call("host"))
+        assert "without reaching 'pay#1'" in replay(handle.id).difference
+
+    @freeze_on_error
+    def test_added_steps_without_keys_run(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: [do("screen"), reserve("room"), pay("host"), renamed("cleaner"), call("agent")])
+        assert (finish(handle), done, payments()) == (
+            "succeeded",
+            ["screen", "room"],
+            ["agent", "cleaner", "host"],
+        )
+
+    @freeze_on_error
+    def test_added_async_step_without_a_key_runs(self):
+        async def old():
+            await apay("host")
+
+        async def new():
+            await ado("screen")
+            await apay("host")
+
+        handle = start_unanswered(old)
+        deploy(new)
+        assert (finish(handle), done, payments()) == ("succeeded", ["screen"], ["host"])
+
+    @freeze_on_error
+    def test_call_moves_into_a_step(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: checkout("host"))
+        assert (finish(handle), payments()) == ("succeeded", ["host"])
+
+    @freeze_on_error
+    def test_call_that_had_no_effect_can_be_replaced(self):
+        handle = start_unanswered(lambda: declined("host"))
+        deploy(lambda: renamed("other"))
+        assert finish(handle) == "succeeded"
+
+
+@step(undo=refund, no_effect_on=TimeoutError)
+def declined(what):
+    send(what)
+
+
+def caught():
+    with suppress(TimeoutError):
+        pay("host")
+    fail_once()
+    pay("other")
+
+
+def caught_in_step():
+    @step
+    def optional():
+        with suppress(TimeoutError):
+            pay("host")
+
+    optional()
+    fail_once()
+    pay("other")
+
+
+def failover():
+    step(name="either", max_attempts=2, backoff=[1])(
+        lambda: pay("host") if current_step().attempt == 1 else renamed("other")
+    )()
+
+
+def in_transaction():
+    with transaction.atomic():
+        step(name="insert")(lambda: [Group.objects.create(name="a"), send("other")][1])()
+        later.enqueue("mail")
+        pay("host")
+
+
+def in_pool():
+    is_retry, has_paid = bool(paid), threading.Event()
+
+    def first():
+        assert not is_retry or has_paid.wait(10)
+        pay("host")
+
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(first)
+        if not is_retry:
+            future.result()
+        pay("other")
+        has_paid.set()
+        future.result()
+
+
+def pool_beside_job():
+    is_retry = bool(paid)
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(lambda: is_retry and pay("other"))
+        future.result()
+        pay("host")
+
+
+async def in_tasks():
+    is_retry, has_paid = bool(paid), asyncio.Event()
+
+    async def first():
+        await (has_paid.wait() if is_retry else asyncio.sleep(0))
+        await apay("host")
+
+    async def second():
+        await (asyncio.sleep(0) if is_retry else asyncio.Event().wait())
+        await apay("other")
+        has_paid.set()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(second())
+        group.create_task(first())
+
+
+async def in_background():
+    is_retry, has_paid = bool(paid), asyncio.Event()
+
+    @step
+    async def slow():
+        if not is_retry:
+            await asyncio.Event().wait()
+        send("other")
+        has_paid.set()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(slow())
+        await (has_paid.wait() if is_retry else asyncio.sleep(0))
+        await apay("host")
+
+
+async def timed_out():
+    @step
+    async def hang():
+        current_step().idempotency_key  # noqa: B018
+        paid["hang"] = "host"
+        timeout.reschedule(0)
+        await asyncio.Event().wait()
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None if "hang" not in paid else 0.01) as timeout:
+            await hang()
+    await ado("between")
+    fail_once()
+    await apay("other")
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        caught,
+        caught_in_step,
+        failover,
+        in_transaction,
+        in_pool,
+        pool_beside_job,
+        in_tasks,
+        in_background,
+        timed_out,
+    ],
+)
+@freeze
+@freeze_on_error
+def test_unchanged_code_gets_its_keys(program):
+    handle = start_unanswered(program)
+    assert handle.refresh().state == "ready"
+    assert (finish(handle), payments()) == ("succeeded", ["host", "other"])
+    assert not any("difference" in entry for entry in handle.job.errors)
+
+
+@freeze_on_error
+def test_cleanup_gets_its_keys():
+    def main(ctx):
+        ctx.on_abort(renamed, "compensation")
+        try:
+            pay("host")
+        except Cancel:
+            renamed("handler")
+            raise
+
+    start_unanswered(main).cancel()
+    drain()
+    assert payments() == ["compensation", "handler", "host"]
