@@ -174,6 +174,7 @@ def test_mismatch_before_the_final_call(has_undo):
     assert finish(handle) == "failed"
     text = show(handle.id).partition("Details:")[0]
     assert (REPEATED in text, "revert the change." in text, "--from-step" in text) == (True, True, False)
+    assert "could repeat step 'rent#2'" in handle.job.errors[-1]["error"]
 
 
 def test_errors_do_not_advise_an_earlier_fork():

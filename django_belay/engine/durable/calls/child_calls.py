@@ -17,6 +17,7 @@ from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
 from django_belay.exceptions import ChildrenFailed, ConfigurationError, PayloadTooLarge, StepMismatch
 from django_belay.inputs import return_codec
+from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import CALLED, SPAWN
 from django_belay.records.step_history import Header, read_value
 
@@ -89,11 +90,12 @@ class ChildCall:
                 )
             if read_value(record)["input"] not in digests:
                 problem = f"called {name!r}, but an earlier run passed different arguments."
+                fork = f"To repeat the job's work from {name!r} instead, fork it from there."
+                fork = advise_fork(attempt.run.job.id, list(attempt.steps.history.steps.values()), fork)
                 error = StepMismatch(
                     f"Job {attempt.run.job.id} {problem} "
                     "Compute changing values, such as the time or a query's results, in a step. "
-                    f"{path_checks.GUARD_CHANGE} "
-                    f"To repeat the job's work from {name!r} instead, fork it from there."
+                    f"{path_checks.GUARD_CHANGE} {fork}"
                 )
                 note_mismatch(error, SPAWN + name, SPAWN + name)
                 raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))

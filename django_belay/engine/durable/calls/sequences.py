@@ -40,7 +40,10 @@ class StepInfo(_LazyKey):
         name: The call's name in the step history, such as ``charge#2``.
         attempt: The step's own attempt number, starting at 1.
         idempotency_key: A key that is the same whenever this call runs again, even if a deployment moves it, and
-            differs between calls, jobs and forks. Outside a job, every call gets a random key.
+            differs between calls, jobs and forks. Outside a job, every call gets a random key. It has at most 42 ASCII
+            characters. A service such as Stripe's v1 API replays a key's first answer, even an error, so make each
+            try after a decline its own call. It may also forget a key after 24 hours, so check with the service
+            before an unanswered call runs again later than that.
     """
 
     name: str

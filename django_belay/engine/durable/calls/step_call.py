@@ -72,6 +72,7 @@ from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.call_keys import KeyRecord
 from django_belay.records.compensations import is_work
+from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
@@ -670,9 +671,11 @@ class StepCall:
     def _raise_mismatch(self, problem: str, advice: str = "", *, detail: str = "") -> NoReturn:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
+        fork = f"To repeat the job's work from {origin} instead, fork it from there."
+        fork = advise_fork(self._run.job.id, list(self._history.steps.values()), fork)
         error = StepMismatch(
             f"Job {self._run.job.id} called step {self._name!r}, but {problem}{detail}. {advice}"
-            f"{path_checks.GUARD_CHANGE} To repeat the job's work from {origin} instead, fork it from there."
+            f"{path_checks.GUARD_CHANGE} {fork}"
         )
         if recorded:
             note_mismatch(error, recorded.call, self._name)
