@@ -75,6 +75,7 @@ ON_BOTH_BACKENDS = (
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",
     f"{API}test_recovery_model.py::test_deployment_never_moves_money",
+    f"{API}test_recovery_model.py::test_previous_release_agrees",
     f"{API}test_replacement.py",
     f"{API}test_serial.py",
     f"{API}test_step_rates.py",
@@ -90,7 +91,7 @@ ON_BOTH_BACKENDS = (
 #: It starts first, followed by the other process tests, so that the short tests run beside them.
 LONGEST_TEST = "tests/integration/repository/test_docs.py::test_tutorial_runs_as_written"
 #: A process test starts its own workers, commands, servers or browser. It uses one of these fixtures or paths.
-PROCESS_FIXTURES = {"browser", "example", "project", "ready", "start_worker"}
+PROCESS_FIXTURES = {"browser", "comparison", "example", "project", "ready", "start_worker"}
 PROCESS_PATHS = (
     "tests/crash/test_idle_owner.py",
     "tests/crash/test_kill.py",

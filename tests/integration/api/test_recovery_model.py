@@ -2,27 +2,38 @@
 
 Each seed enqueues a few orders, and then interleaves two workers with an operator who retries, forks, replaces and cancels
 at random, but never forces. In another simulation, a team deploys and rolls back changed code, which must never charge or
-refund a customer. ``BELAY_RECOVERY_SEEDS=500`` searches more seeds, and ``=120:121`` runs only one.
+refund a customer. The last test plays these programs on the previous release too, and compares the outcomes.
+
+``BELAY_RECOVERY_SEEDS=500`` searches more seeds, and ``=120:121`` runs only one. ``BELAY_PREVIOUS_RELEASE``
+and ``BELAY_NEW_RELEASE`` name other commits to compare.
 """
 
 import os
 import random
+from uuid import uuid4
 
+import psycopg
 import pytest
 
 from django_belay.engine import outcomes
 from django_belay.engine.durable.calls import keys, step_call
 from django_belay.testing import _drain, override_belay, simulated_time
+from tests.compat.previous import MissingCommit
+from tests.compat.scenario import PREVIOUS_RELEASE
 from tests.integration.api.recovery import shop
+from tests.integration.api.recovery.comparison import start_comparison
 from tests.integration.api.recovery.deployments import DeploymentSimulation
 from tests.integration.api.recovery.simulations import SagaSimulation, Simulation
 from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
+from tests.prerequisites import missing_tool
 
-pytestmark = [pytest.mark.needs_owner, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.needs_owner
 
 QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 30
 #: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
 QUICK_DEPLOYMENT_SEEDS = (0, 19, 423)
+#: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance.
+QUICK_COMPARISON_SEEDS = (4, 21)
 
 
 def list_seeds(quick):
@@ -53,12 +64,14 @@ def simulate(monkeypatch):
     return simulate
 
 
+@pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(QUICK_SEEDS))
 @pytest.mark.parametrize("simulation_class", [Simulation, SagaSimulation], ids=["on_abort", "undo"])
 def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
     simulate(simulation_class, seed)
 
 
+@pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate, seed, monkeypatch):
     # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
@@ -66,3 +79,40 @@ def test_deployment_never_moves_money(simulate, seed, monkeypatch):
     monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)  # The shop creates all its tasks before one runs.
     with override_belay(STRICT_REPLAY="freeze", RATES=shop.RATES):
         simulate(DeploymentSimulation, seed)
+
+
+@pytest.fixture(scope="module")
+def empty_database(request, tmp_path_factory):
+    """The settings of a database for the two releases, which use the journal if it is SQLite."""
+    if request.config.getoption("--belay-storage") == "journal":
+        options = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA synchronous = OFF"}
+        name = str(tmp_path_factory.mktemp("database") / "db.sqlite3")
+        yield {"ENGINE": "django.db.backends.sqlite3", "NAME": name, "OPTIONS": options}
+        return
+    server, name = request.getfixturevalue("postgres_server"), f"belay_comparison_{uuid4().hex}"
+    with psycopg.connect(server.dsn, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+        connection.execute(f"ALTER DATABASE {name} SET synchronous_commit = off")
+    yield {**server.django_settings(), "NAME": name, "CONN_MAX_AGE": None}
+    with psycopg.connect(server.dsn, autocommit=True) as connection:
+        connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.fixture(scope="module")
+def comparison(empty_database, tmp_path_factory, pytestconfig):
+    commits = (
+        os.environ.get("BELAY_PREVIOUS_RELEASE") or PREVIOUS_RELEASE,
+        os.environ.get("BELAY_NEW_RELEASE"),
+    )
+    try:
+        with start_comparison(*commits, tmp_path_factory.mktemp("releases"), empty_database) as comparison:
+            yield comparison
+    except MissingCommit as error:
+        missing_tool(pytestconfig, str(error))
+
+
+@pytest.mark.parametrize("settings", ["default", "recommended"])
+@pytest.mark.parametrize("seed", list_seeds(QUICK_COMPARISON_SEEDS))
+def test_previous_release_agrees(comparison, seed, settings):
+    if difference := comparison.find_difference(seed, settings):
+        pytest.fail(difference, pytrace=False)

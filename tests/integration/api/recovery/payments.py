@@ -38,6 +38,9 @@ class PaymentLedger(Story):
         self.tell(job_id, f"runs {release}")
         self.releases[job_id].append(release)
 
+    def note_work(self, job_id, purchase):
+        """No rule concerns a step that moves no money."""
+
     def note_failure(self, job_id):
         self._failed.add(job_id)
 

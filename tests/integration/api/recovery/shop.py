@@ -34,6 +34,7 @@ def request_charge(purchase):
 
 
 def do_harmless_work(purchase):
+    worker().ledger.note_work(current_context().id, purchase)
     hazard(f"in {purchase}")
 
 
@@ -60,7 +61,7 @@ def release_stock(purchase: str) -> None:
     worker().ledger.require_real_failure(current_context().id, f"released the stock of {purchase}")
 
 
-def define(name, action, **options):
+def define(name, action, on_loop=None, **options):
     def function(order: str, purchase: str) -> str | None:
         try:
             return action(purchase)
@@ -71,6 +72,8 @@ def define(name, action, **options):
     async def afunction(order: str, purchase: str) -> str | None:
         if action is request_charge:
             current_step()  # Async code usually asks for its key on the event loop.
+        if on_loop:
+            on_loop()
         return await sync_to_async(function)(order, purchase)
 
     STEPS[name] = step(name=name, **options)(function)
@@ -101,9 +104,11 @@ def get_lines(scope):
 
 
 def run_lines(scope, order):
-    for line in get_lines(scope):
-        if all(patched(patch) == result for patch, result in line.guards.items()):
-            run_part(line.part, order)
+    return [
+        run_part(line.part, order)
+        for line in get_lines(scope)
+        if all(patched(patch) == result for patch, result in line.guards.items())
+    ]
 
 
 def run_part(part, order):
@@ -115,6 +120,8 @@ def run_part(part, order):
             ctx.sleep("cooling-off", 60)
         case "child":
             ctx.call(subcontract, f"{order}.child")
+        case "edit":
+            return worker().edits.run()
         case "step":
             outer_step(f"{order}.step")
         case "gather":
@@ -132,6 +139,7 @@ def run_part(part, order):
                 worker().ledger.withdraw(ctx.id, purchase)
                 ctx.withdraw_undo(function, order, purchase)
                 transaction.on_commit(partial(worker().ledger.note_withdrawn, purchase))
+    return None
 
 
 @step(**RETRIES)
@@ -148,9 +156,8 @@ async def is_chosen(line):
 
 
 async def arun_lines(scope, order):
-    for line in await sync_to_async(get_lines)(scope):
-        if await is_chosen(line):
-            await arun_part(line.part, order)
+    lines = await sync_to_async(get_lines)(scope)
+    return [await arun_part(line.part, order) for line in lines if await is_chosen(line)]
 
 
 async def arun_part(part, order):
@@ -162,6 +169,8 @@ async def arun_part(part, order):
             await ctx.sleep("cooling-off", 60)
         case "child":
             await ctx.call(subcontract, f"{order}.child")
+        case "edit":
+            return await (await sync_to_async(worker)()).edits.arun()
         case "step":
             await aouter_step(f"{order}.step")
         case "gather":
@@ -177,6 +186,7 @@ async def arun_part(part, order):
                 await sync_to_async(ledger.withdraw)(ctx.id, purchase)
                 await ctx.withdraw_undo(ASYNC_STEPS[part], order, purchase)
                 ledger.note_withdrawn(purchase)
+    return None
 
 
 async def gather(parts, order):
@@ -212,17 +222,19 @@ def begin():
 
 
 @define_job(kind="recovery.checkout")
-def checkout(order: str) -> None:
+def checkout(order: str) -> list:
     begin()
-    run_lines("job", order)
+    results = run_lines("job", order)
     hazard("at its end")
+    return results
 
 
 @define_job(kind="recovery.acheckout")
-async def acheckout(order: str) -> None:
+async def acheckout(order: str) -> list:
     await sync_to_async(begin)()
-    await arun_lines("job", order)
+    results = await arun_lines("job", order)
     await sync_to_async(hazard)("at its end")
+    return results
 
 
 @define_job(kind="recovery.subcontract")
