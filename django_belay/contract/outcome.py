@@ -16,8 +16,11 @@ CANCEL_REQUESTED: Final = "cancel_requested"
 ANY_SIGNAL: Final = "$any"
 #: The prefix of the ``await_scope`` of a job that ``Frozen`` has paused. It has no ``await_name``.
 MISMATCH_SCOPE: Final = "$mismatch:"
-#: The key of an error entry that says how the job's code differs from its step history.
+#: The key of an error entry that says how the job's code differs from its step history, or what its accident was.
 DIFFERENCE: Final = "difference"
+#: The keys that are true in the entry of a job that an accident froze, and of a child job that failed by a decision.
+ACCIDENT: Final = "accident"
+DECISION: Final = "decision"
 
 
 @dataclass(slots=True, frozen=True)
@@ -54,7 +57,7 @@ class Failed:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Frozen:
-    """The job's code doesn't match its step history, so it is paused instead of failed.
+    """The job is paused instead of failed, because of a mismatch with its step history or an accident.
 
     This has the effect of an ack to ``ready`` and of the ``Freeze`` action, in one write. The contract has no such
     outcome (§4, §8.6). It does not consume an attempt.

@@ -113,7 +113,7 @@ def _classify(
     default_backoff: Backoff | None,
     is_retry_free: bool,
 ) -> Outcome | None:
-    error = _primary_exception(error)
+    error = primary_exception(error)
     match error:
         case LeaseLost():
             return None
@@ -140,23 +140,23 @@ def _classify(
     return Snoozed(until=now + delay) if is_free else Retried(ready_at=now + delay, error=entry)
 
 
-def _primary_exception(error: BaseException) -> BaseException:
+def primary_exception(error: BaseException) -> BaseException:
     """Return the exception that determines the outcome, looking inside exception groups.
 
     Interrupts such as ``Cancel`` take precedence over errors, and errors over ``Park`` and ``Snooze``.
     """
-    errors = _flatten(error)
+    errors = list_leaves(error)
     stops = [exc for exc in errors if isinstance(exc, Interrupt) and not isinstance(exc, Park | Snooze)]
     if stops:
         return stops[0]
     return errors[0] if all(isinstance(exc, Park | Snooze) for exc in errors) else error
 
 
-def _flatten(error: BaseException) -> list[BaseException]:
+def list_leaves(error: BaseException) -> list[BaseException]:
     """Flatten nested exception groups into a list of exceptions."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for exc in error.exceptions for leaf in _flatten(exc)]
+    return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
 
 
 def _park_to_outcome(park: Park) -> Awaiting:
@@ -182,27 +182,37 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     """Return whether this error fails the job without another retry."""
     if job.attempt >= job.max_attempts or RECORDED_FAILURE in getattr(error, "__notes__", ()):
         return True
-    errors = _flatten(error)
+    errors = list_leaves(error)
     if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):
         return True
-    if any(isinstance(exc, JobError) and isinstance(exc.__cause__, ChildrenFailed) for exc in errors):
-        return True  # From ctx.call().
+    return any(map(is_call_failure, errors)) or is_excluded_by_retry_on(error, errors, options)
+
+
+def is_call_failure(error: BaseException) -> bool:
+    """Return whether ``ctx.call()`` raised an error because its child job did not succeed."""
+    return isinstance(error, JobError) and isinstance(error.__cause__, ChildrenFailed)
+
+
+def is_excluded_by_retry_on(
+    error: BaseException, leaves: Sequence[BaseException], options: JobOptions
+) -> bool:
+    """Return whether ``retry_on`` rules out a retry because of one of an error's ``leaves``."""
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
-    return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
+    return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in leaves)
 
 
 def is_only_retry_after(error: BaseException) -> bool:
-    return all(isinstance(exc, RetryAfter) for exc in _flatten(error))
+    return all(isinstance(exc, RetryAfter) for exc in list_leaves(error))
 
 
 def has_retry_after(error: BaseException) -> bool:
-    return any(isinstance(exc, RetryAfter) for exc in _flatten(error))
+    return any(isinstance(exc, RetryAfter) for exc in list_leaves(error))
 
 
 def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:
     """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff."""
-    requests = (exc for exc in _flatten(error) if isinstance(exc, RetryAfter))
+    requests = (exc for exc in list_leaves(error) if isinstance(exc, RetryAfter))
     delays = [delay for request in requests for delay in _read_delays(request, job, now)]
     return max(delays) if delays else backoff_delay(backoff, job)
 

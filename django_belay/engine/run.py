@@ -24,7 +24,7 @@ from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.hooks import call_hook
-from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Snooze, Timeout
+from django_belay.exceptions import Cancel, Fail, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
 from django_belay.records.job_log import LogMessage
 from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
@@ -44,6 +44,18 @@ class Interrupted(Cancel):
 
 class Decline(Snooze):
     """Snoozes a job that this worker cannot run, for another SDK or newer code to claim."""
+
+
+class Halt(Fail):
+    """Stops a job like ``ctx.fail()``, but is the engine's error and not the job's decision.
+
+    Attributes:
+        summary: What happened, without IDs or other data.
+    """
+
+    def __init__(self, reason: str, summary: str = "") -> None:  # A copy is made from ``args``.
+        super().__init__(reason)
+        self.summary = summary
 
 
 class CancelStage(IntEnum):

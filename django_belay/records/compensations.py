@@ -31,6 +31,8 @@ from django_belay.records.step_history import find_marked_step, read_value
 
 #: The step that precedes a job's first declaration.
 DECLARED: Final = ABORT + "declared"
+#: The key of the job's own ``freeze_on_error`` in the value of that step, for a sweeper that doesn't know its kind.
+FREEZES_KEY: Final = "freeze_on_error"
 #: The prefixes of the declarations, including undos, and of their withdrawals.
 COMPENSATION: Final = ABORT + "call:"
 WITHDRAWN: Final = ABORT + "withdrawn:"
@@ -182,6 +184,12 @@ def list_compensations(steps: Collection[Step]) -> list[Step]:
     return [
         step for step in list_standing(steps) if find_unfinished(step, recorded) in (None, Unfinished.UNDO)
     ]
+
+
+def has_work_to_undo(steps: Collection[Step]) -> bool:
+    """Return whether a declaration stands. Its step may be unfinished, unless that is known to have had no effect."""
+    recorded = get_recorded(steps)
+    return any(find_unfinished(step, recorded) != Unfinished.IGNORE for step in list_standing(steps))
 
 
 def get_recorded(steps: Iterable[Step]) -> dict[str, Step]:

@@ -120,6 +120,13 @@ CALL_KEY = _step(
 )
 #: It has that prefix for the same reason.
 GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
+#: So do these two.
+UNFROZEN = _step(
+    "$sharing:unfrozen:<n>", "The job or an ancestor was unfrozen after an accident.", _HIDDEN, _NOT_FORKED
+)
+CHILDREN_RETRIED = _step(
+    "$sharing:retried:<n>:<spawn>", "An unfrozen job retried its failed child jobs.", _HIDDEN, _NOT_FORKED
+)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 THROTTLED = _step(
@@ -236,7 +243,9 @@ _rate("$imported:<job>:<time>", "A receipt that prevents a second import of a jo
 
 # The keys that mark a stored JSON object.
 _value = partial(_declare, Place.VALUE)
-_value(outcome.MISMATCH_SCOPE + "<digest>", "The `await_scope` of a job that a mismatch froze.")
+_value(
+    outcome.MISMATCH_SCOPE + "<digest>", "The `await_scope` of a job that a mismatch or an accident froze."
+)
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
 _value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")

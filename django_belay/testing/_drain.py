@@ -16,7 +16,7 @@ from django_belay._api.async_wrappers import make_async
 from django_belay._api.results import this_thread
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried, Snoozed
+from django_belay.contract.outcome import ACCIDENT, Failed, Frozen, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, can_write, storage_for_drain
 from django_belay.engine.clock import Clock
@@ -57,6 +57,7 @@ from django_belay.testing.clock import SimClock
 #: Prevents an endless loop when jobs keep enqueueing more jobs.
 MAX_RUNS = 10_000
 _MAX_LISTED = 10_000
+_FAILURES = ("failed", "frozen", "retry")
 _READY: tuple[State, ...] = ("ready",)
 
 
@@ -101,8 +102,8 @@ class DrainReport:
 
     @property
     def failures(self) -> list[DrainedRun]:
-        """The attempts that failed, whether or not the job will be retried."""
-        return [run for run in self.runs if run.outcome in ("failed", "retry")]
+        """The attempts that failed, whether the job then failed, was frozen or will be retried."""
+        return [run for run in self.runs if run.outcome in _FAILURES]
 
     def __repr__(self) -> str:
         counted = ", ".join(f"{count} {outcome}" for outcome, count in sorted(self.counts.items()))
@@ -131,14 +132,15 @@ def drain(
         with_scheduled: Also run future jobs and retries, by skipping ahead to when they are due. A simulated
             clock is advanced, while the real clock is offset only during this call. Time never skips to
             the deadline of a wait.
-        raise_failures: Raise the exception of the first failed attempt, after storing its outcome.
+        raise_failures: Raise the exception of the first failed attempt, after storing its outcome. That
+            includes an attempt that ``FREEZE_ON_ERROR`` ends by freezing the job.
         interrupt: Resume each job from its step history after every durable call and before every step, as
             after a crash, with ``STRICT_REPLAY`` enabled. This consumes no attempts, and the report omits it.
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
         StepMismatch: ``interrupt`` is true, and a job would not survive a crash or a wait unchanged. Whatever
-            the arguments, the error that froze a job is raised too, after storing that outcome.
+            the arguments, a mismatch that froze a job is raised too, after storing that outcome.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
     if _thread.is_draining:
@@ -197,6 +199,7 @@ class _Drain:
         self._clock = _OffsetClock(conf.clock())
         self._storage = storage
         self._runs: list[DrainedRun] = []
+        self._is_nested = False
         self._rounds = 0
         self._interrupt, self._interruptions = interrupt, Interruptions()
         self._error: BaseException | None = None
@@ -312,8 +315,11 @@ class _Drain:
                 error=self._error,
             )
         )
-        for run in self._runs[first:]:
+        for run in self._runs[first:-1]:
             self._raise_if_needed(run)
+        # A job that waits for the result of a frozen one would wait forever, so then the test gets the error.
+        is_accident = isinstance(outcome, Frozen) and ACCIDENT in outcome.error
+        self._raise_if_needed(self._runs[-1], may_freeze=is_accident and not self._is_nested)
 
     def _execute(self, job: Job, now: datetime) -> bool:
         """Run a job, and return whether its outcome was stored."""
@@ -321,7 +327,7 @@ class _Drain:
             prepared = self._runner.prepare(job, claimed_at=now)
         except Exception as error:
             self._error = error
-            prepared = build_start_failure(job, error, now=now)
+            prepared = build_start_failure(self._services, job, error, now=now)
         if isinstance(prepared, Run):
             prepared.is_first &= not self._interruptions.counts
             with (
@@ -336,6 +342,7 @@ class _Drain:
     def _run_while_blocked(self) -> None:
         """Run the due jobs of all queues, as other workers would while a job waits for a result."""
         others = _Drain(self._storage, None, limit=None, raise_failures=False, interrupt=False)
+        others._is_nested = True
         try:
             others._run_due()
         except Exception:
@@ -370,13 +377,13 @@ class _Drain:
         if not isinstance(error, Interrupt):
             self._error = error
 
-    def _raise_if_needed(self, run: DrainedRun) -> None:
+    def _raise_if_needed(self, run: DrainedRun, *, may_freeze: bool = False) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
             raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
-        if run.outcome == "frozen" and run.error is not None:
+        if run.outcome == "frozen" and run.error is not None and not may_freeze:
             raise run.error  # In production, an alert would report it.
         must_raise = self._raise_failures or (self._interrupt and isinstance(run.error, StepMismatch))
-        if must_raise and run.outcome in ("failed", "retry") and run.error is not None:
+        if must_raise and run.outcome in _FAILURES and run.error is not None:
             raise run.error
 
     def _advance_to_next_job(self, after: datetime, room_at: datetime | None) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
 from functools import partial
@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
-from django_belay.contract.job import Job
+from django_belay.contract.job import Job, Step
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.blocks import block
@@ -129,6 +129,13 @@ class Attempt:
     @property
     def steps(self) -> Steps:
         return self.calls.steps
+
+    @property
+    def known_records(self) -> Mapping[str, Step] | None:
+        """The job's records by name, unless that would take a read."""
+        if self._calls and self.steps.has_history:
+            return self.steps.history.steps
+        return {} if self.run.is_first else None
 
     @property
     def effects(self) -> SideEffects:

@@ -17,6 +17,7 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import (
+    ACCIDENT,
     CANCEL_REQUESTED,
     DIFFERENCE,
     Continued,
@@ -26,6 +27,7 @@ from django_belay.contract.outcome import (
     Retried,
     Succeeded,
 )
+from django_belay.engine.accidents import Records, classify_failure
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.hooks import StoredOutcome, call_hook
 from django_belay.engine.outcomes import build_error_entry, classify_exception, is_expected
@@ -40,6 +42,16 @@ from django_belay.utils.masking import clean_text
 #: Writes acks. If its second argument is true, it waits and returns what each ack stored.
 Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]
 
+#: The log messages about a frozen job. They take its ID, its kind and its ``DIFFERENCE``.
+_ACCIDENT_MESSAGE = (
+    "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
+    "Fix the cause, and then run: belay_jobs unfreeze --mismatched"
+)
+_MISMATCH_MESSAGE = (
+    "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
+    "Roll back or fix the code, and then run: belay_jobs unfreeze --mismatched"
+)
+
 _STOPS = (BudgetStop, Cancel, LeaseLost, Shutdown)
 _NO_RESULT = Succeeded()
 # Exceptions by the id of their result. Jobs that wait for the same future raise the same exception.
@@ -53,6 +65,7 @@ class AttemptResult:
     Attributes:
         references: The exception's reference count before log handlers and signal receivers saw it.
         ack: The ack that was built for the result. A job that lost its lease has none.
+        records: The job's records, if its run raised an exception and had them in memory.
     """
 
     run: Run
@@ -60,6 +73,7 @@ class AttemptResult:
     error: BaseException | None = None
     references: int = sys.maxsize
     ack: Ack | None = None
+    records: Records | None = None
 
     def __post_init__(self) -> None:
         if self.error is not None:
@@ -150,6 +164,9 @@ class Finisher:
 
     def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
+        if type(outcome) is Failed:
+            definition = result.run.definition
+            outcome = classify_failure(self._services, job, definition, outcome, result.error, result.records)
         self._services.rollups.count_run(result.run, outcome, duration_s)
         if isinstance(outcome, (Retried, Failed, Frozen)):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
@@ -240,8 +257,7 @@ def _log_outcome(
         )
     elif type(outcome) is Frozen:
         worker_log.error(
-            "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
-            "Roll back or fix the code, and then run: belay_jobs unfreeze --mismatched",
+            _ACCIDENT_MESSAGE if ACCIDENT in outcome.error else _MISMATCH_MESSAGE,
             job.id,
             job.kind,
             clean_text(str(outcome.error[DIFFERENCE]), max_bytes=300),
@@ -254,7 +270,7 @@ def _log_outcome(
             job.id,
             job.kind,
             job.attempt,
-            job.max_attempts,
+            max(job.max_attempts, job.attempt + outcome.adds_attempt),
             f"{outcome.ready_at:%Y-%m-%d %H:%M:%S}Z",
             _summarize_error(job, outcome),
             extra=job_log_fields(job, outcome, duration_s),

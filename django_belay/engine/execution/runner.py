@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -17,6 +18,7 @@ from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
+from django_belay.engine.accidents import classify_failure
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.debits import confirm_start, is_late
 from django_belay.engine.durable import job_call
@@ -41,10 +43,11 @@ from django_belay.engine.shared_keys import warn_about_shared_partition
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
+from django_belay.records import unfreezing
 from django_belay.records.batch import decode_arguments
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
-from django_belay.records.reserved import ATTEMPT_STEP
+from django_belay.records.reserved import ATTEMPT_STEP, UNFROZEN
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
@@ -181,7 +184,10 @@ class Runner:
             value = self._run_user_code(attempt)
             attempt.check_budget()
         except BaseException as error:
-            return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)
+            records = attempt.known_records
+            return self.finisher.finish(
+                run, [AttemptResult(run, error=error, records=records)], started=started
+            )
         finally:
             attempt.close()
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
@@ -350,6 +356,10 @@ def _load(attempt: Attempt) -> Awaiting | None:
     """Load a resumed job's history, and return a fork's wait. Any error is raised in place of the job's function."""
     try:
         attempt.calls.cleanup.load()
+        if unfreezing.has_accident(attempt.run.job):
+            record = unfreezing.name_record(attempt.run.job)
+            if not attempt.steps.find(record):
+                attempt.steps.record(record, None)
         return waiting_forks.find_wait(attempt)
     except (BelayError, Interrupt) as error:
         attempt.calls.replace_stop(error)
@@ -386,16 +396,18 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
 def note_rejected_input(attempt: Attempt, error: Exception) -> None:
     """Treat invalid arguments as a mismatch if the job has a step history, because earlier code accepted them."""
     names = attempt.steps.names() if attempt.has_calls and attempt.steps.has_history else ()
-    if not all(name.startswith(ATTEMPT_STEP) for name in names):
+    if not all(name.startswith((ATTEMPT_STEP, UNFROZEN)) for name in names):
         attempt.calls.mismatch(error, "It no longer accepts the arguments that an earlier run accepted.")
 
 
-def build_start_failure(job: Job, error: BaseException, *, now: datetime) -> Ack:
-    """Return a failure ack for a claimed job that could not be prepared to run."""
+def build_start_failure(services: Services, job: Job, error: BaseException, *, now: datetime) -> Ack:
+    """Return the ack for a claimed job that could not be prepared to run, which fails or freezes it."""
     entry = named_entry(f"the job could not be started: {type(error).__name__}", attempt=job.attempt, at=now)
-    return Ack(
-        lease=Lease.from_job(job), outcome=Failed(error={**entry, **build_error_entry(error, job, now=now)})
-    )
+    failure = Failed(error={**entry, **build_error_entry(error, job, now=now)})
+    definition = None
+    with suppress(Exception):  # This may be what failed.
+        definition = services.registry.find(job.kind)
+    return Ack(lease=Lease.from_job(job), outcome=classify_failure(services, job, definition, failure))
 
 
 @lru_cache(maxsize=1)  # The jobs of a claim share their timestamp.

@@ -15,7 +15,8 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Failed, Retried
+from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried
+from django_belay.engine.accidents import classify_expired_lease
 from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure
 from django_belay.engine.hooks import StoredOutcome, call_hook
 from django_belay.engine.outcomes import default_delay
@@ -23,11 +24,16 @@ from django_belay.engine.services import Services
 from django_belay.engine.supervisor.clock_check import ClockCheck
 from django_belay.engine.supervisor.tasks import run_tasks
 from django_belay.engine.telemetry import job_log_fields, sweeper_log
-from django_belay.exceptions import Unavailable
-from django_belay.storage.base import Applied, Reclaimed
+from django_belay.exceptions import BelayError, Unavailable
+from django_belay.storage.base import Ack, Applied, Reclaimed
 
 BATCH = 200
 MAX_BATCHES = 20
+
+_NEXT = {
+    "ready": " It will run again after its backoff.",
+    "paused": " It has work to undo. Fix the cause, and then run: belay_jobs unfreeze --mismatched",
+}
 
 
 class Reclaimer:
@@ -110,6 +116,7 @@ class Reclaimer:
                 now=now,
                 backoff=default_delay,
                 follow_ups=partial(build_reclaim_follow_ups, self._services),
+                rescue=partial(self._rescue, now=now),
                 limit=BATCH,
             )
             if time.monotonic() - started > self._options.renew_interval_s:
@@ -120,6 +127,14 @@ class Reclaimer:
                 break
         return changed
 
+    def _rescue(self, job_id: int, kind: str, *, now: datetime) -> Ack | None:
+        try:
+            return classify_expired_lease(self._services, job_id, kind, now=now)
+        except Unavailable:
+            raise
+        except BelayError:  # A missing or unreadable row must not keep the other jobs from being reclaimed.
+            return None
+
     def _report(self, batch: Sequence[Reclaimed]) -> None:
         hooks = self._services.hooks
         # Record every failure before any signal receiver runs.
@@ -127,11 +142,9 @@ class Reclaimer:
         wanted = [(item, job) for item, job in rows if job is not None and self._wants_outcome(item)]
         for reclaimed, job in wanted:
             error = {"error": "lease_expired"}
-            outcome = (
-                Retried(ready_at=job.ready_at or self._clock.now(), error=error)
-                if reclaimed.state == "ready"
-                else Failed(error=error)
-            )
+            outcome: Outcome = Frozen(error=error) if reclaimed.state == "paused" else Failed(error=error)
+            if reclaimed.state == "ready":
+                outcome = Retried(ready_at=job.ready_at or self._clock.now(), error=error)
             call_hook(hooks.job_finished, job, StoredOutcome(outcome, Applied(job.id, reclaimed.state)), 0.0)
         if wanted:
             call_hook(hooks.thread_ended)  # Close the connections that receivers opened.
@@ -155,13 +168,13 @@ class Reclaimer:
         except Exception as error:
             sweeper_log.warning("Could not send signals for reclaimed job %s: %s", reclaimed.job_id, error)
         sweeper_log.log(
-            logging.ERROR if has_failed else logging.WARNING,
+            logging.ERROR if has_failed or reclaimed.state == "paused" else logging.WARNING,
             "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.%s",
             reclaimed.job_id,
             reclaimed.kind,
             reclaimed.leased_by or "an unknown worker",
-            reclaimed.state,
-            " It will run again after its backoff." if reclaimed.state == "ready" else "",
+            "frozen" if reclaimed.state == "paused" else reclaimed.state,
+            _NEXT.get(reclaimed.state, ""),
             extra=job_log_fields(job)
             if job
             else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},

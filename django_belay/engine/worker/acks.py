@@ -15,7 +15,7 @@ from itertools import zip_longest
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.contract.outcome import Awaiting, Outcome, Retried, Snoozed
+from django_belay.contract.outcome import Awaiting, Frozen, Outcome, Retried, Snoozed
 from django_belay.engine.clock import Clock
 from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.hooks import StoredOutcome
@@ -322,10 +322,11 @@ class AckWriter:
             self._delay([entry])
             return
         worker_log.error(
-            "Could not store the outcome of job %s (%s: %s); marking the job as failed.",
+            "Could not store the outcome of job %s (%s: %s); %s.",
             job_id,
             type(error).__name__,
             error,
+            "freezing the job" if type(fallback.outcome) is Frozen else "marking the job as failed",
         )
         self._replace(fallback)
 

@@ -151,7 +151,7 @@ class AsyncExecutor:
                 result.value = await self._in_user_code(run, attempt)
             attempt.check_budget()
         except BaseException as error:
-            result = AttemptResult(run, error=error)
+            result = AttemptResult(run, error=error, records=attempt.known_records)
         run.end()
         attempt.close()
         finisher = self._runner.finisher

@@ -33,7 +33,7 @@ from datetime import datetime, timedelta
 
 from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
-from django_belay.contract.outcome import Snoozed
+from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.engine.chunk_run import ChunkCollector
 from django_belay.engine.execution.runner import Runner, build_release, build_start_failure
 from django_belay.engine.isolated.executor import ROOM_S, START_S
@@ -457,9 +457,12 @@ class Producer:
                 return isolation.isolate_suspect(prepared)
             return prepared
         except Exception as error:
-            worker_log.exception("Could not start job %s; marking it as failed.", job.id)
-            self._services.rollups.count_failure(job, is_final=True)
-            return build_start_failure(job, error, now=now)
+            ack = build_start_failure(self._services, job, error, now=now)
+            has_failed = isinstance(ack.outcome, Failed)
+            action = "marking it as failed" if has_failed else "freezing it"
+            worker_log.exception("Could not start job %s; %s.", job.id, action)
+            self._services.rollups.count_failure(job, is_final=has_failed)
+            return ack
 
     def _get_renewal_limit_s(self, item: Run | Ack) -> float | None:
         """Return for how long the supervisor renews a job's lease, or ``None`` for as long as it is held."""

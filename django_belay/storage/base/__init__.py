@@ -26,8 +26,10 @@ from django_belay.storage.base.claims import (
     LimitedDemand,
     Reclaimed,
     Renewal,
+    Rescue,
     inherit_meta,
     no_follow_ups,
+    no_rescue,
 )
 from django_belay.storage.base.control import Controlled, ControlStorage, ReasonCode
 from django_belay.storage.base.jobs import (
@@ -82,6 +84,7 @@ __all__ = [
     "ReasonCode",
     "Reclaimed",
     "Renewal",
+    "Rescue",
     "SharedSweeps",
     "Stale",
     "StartResult",
@@ -89,6 +92,7 @@ __all__ = [
     "Storage",
     "inherit_meta",
     "no_follow_ups",
+    "no_rescue",
 ]
 
 

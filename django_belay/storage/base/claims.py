@@ -17,10 +17,16 @@ from django_belay.storage.base.marks import local, read, write
 Backoff: TypeAlias = Callable[[int], timedelta]
 #: A function that takes a failed job's ID and kind, and returns the jobs to enqueue along with the failure.
 FollowUps: TypeAlias = Callable[[int, str], Sequence[NewJob]]
+#: A function that takes the ID and kind of a job whose lease has expired, and may return an ack to store instead of its failure.
+Rescue: TypeAlias = Callable[[int, str], Ack | None]
 
 
 def no_follow_ups(_job_id: int, _kind: str) -> Sequence[NewJob]:
     return ()
+
+
+def no_rescue(_job_id: int, _kind: str) -> Ack | None:
+    return None
 
 
 def inherit_meta(follow_ups: Sequence[NewJob], meta: JSON) -> list[NewJob]:
@@ -135,11 +141,13 @@ class ClaimStorage(Protocol):
         now: datetime,
         backoff: Backoff,
         follow_ups: FollowUps = no_follow_ups,
+        rescue: Rescue = no_rescue,
         limit: int = 200,
     ) -> list[Reclaimed]:
         """Reclaim up to ``limit`` expired leases and settle the affected workflows (§6).
 
         If a job fails as a result, insert its follow-ups in the same transaction, with that job's meta.
+        Call ``rescue`` first, outside any transaction, at least for the jobs that would fail.
         Log and skip any job that cannot be reclaimed.
         """
 

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from django_belay.contract.fence import is_held, is_lease_expired
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.contract.outcome import Changes, apply_outcome, reclaim_outcome
+from django_belay.contract.outcome import Changes, Failed, Outcome, apply_outcome, reclaim_outcome
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import (
     Backoff,
@@ -16,8 +16,10 @@ from django_belay.storage.base import (
     FollowUps,
     Reclaimed,
     Renewal,
+    Rescue,
     inherit_meta,
     no_follow_ups,
+    no_rescue,
 )
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.grouping import create_wait_budget, group_by, is_outage, send_grouped
@@ -69,6 +71,7 @@ class LeaseMixin(StoreMixin):
         now: datetime,
         backoff: Backoff,
         follow_ups: FollowUps = no_follow_ups,
+        rescue: Rescue = no_rescue,
         limit: int = 200,
     ) -> list[Reclaimed]:
         reclaimed: list[Reclaimed] = []
@@ -83,7 +86,8 @@ class LeaseMixin(StoreMixin):
                 if not rows:
                     break
                 candidates = [_ExpiredJob(*row) for row in rows]
-                batch, failures = self._reclaim(candidates, backoff, follow_ups, next_wait_ms, now)
+                outcomes = [_get_outcome(job, backoff, rescue, now) for job in candidates]
+                batch, failures = self._reclaim(candidates, outcomes, follow_ups, next_wait_ms, now)
                 reclaimed += batch
                 if not failures:
                     break
@@ -96,14 +100,14 @@ class LeaseMixin(StoreMixin):
     def _reclaim(
         self,
         candidates: Sequence[_ExpiredJob],
-        backoff: Backoff,
+        outcomes: Sequence[Outcome],
         follow_ups: FollowUps,
         next_wait_ms: Callable[[], int | None],
         now: datetime,
     ) -> tuple[list[Reclaimed], dict[int, Exception]]:
         def send(indices: Sequence[int], follow_ups: FollowUps = follow_ups) -> dict[int, Reclaimed | None]:
             expired = [candidates[index] for index in indices]
-            intents = [_build_intent(job, now=now, backoff=backoff) for job in expired]
+            intents = [_build_intent(candidates[index], outcomes[index], now) for index in indices]
             wait_ms = next_wait_ms()
 
             def operation(transaction: Transaction) -> dict[int, Reclaimed | None]:
@@ -143,14 +147,18 @@ def _renewal_params(keys: Sequence[LeaseKey], until: datetime) -> Params:
     return {"ids": [job_id for job_id, _ in keys], "leases": [holder for _, holder in keys], "until": until}
 
 
-def _build_intent(job: _ExpiredJob, *, now: datetime, backoff: Backoff) -> Intent:
+def _get_outcome(job: _ExpiredJob, backoff: Backoff, rescue: Rescue, now: datetime) -> Outcome:
     outcome = reclaim_outcome(
         attempt=job.attempt,
         max_attempts=job.max_attempts,
         now=now,
         ready_at=now + backoff(job.attempt),
     )
+    ack = rescue(job.id, job.kind) if isinstance(outcome, Failed) else None
+    return ack.outcome if ack else outcome
 
+
+def _build_intent(job: _ExpiredJob, outcome: Outcome, now: datetime) -> Intent:
     def decide(row: JobRow, _signal_present: bool) -> Changes | None:
         if not _is_still_expired(row, job, now):
             return None

@@ -16,6 +16,7 @@ from django_belay.records.compensations import (
     BLOCK_KEY,
     COMPENSATION,
     DECLARED,
+    FREEZES_KEY,
     BlockResult,
     get_ended_step,
     get_withdrawal,
@@ -149,6 +150,7 @@ def write(attempt: Attempt, name: str, value: Mapping[str, JSON], parents: tuple
     steps = attempt.steps
     try:
         if not steps.find(DECLARED):
-            steps.record(DECLARED, None)
+            freezes = attempt.run.definition.options.freeze_on_error
+            steps.record(DECLARED, None if freezes is None else {FREEZES_KEY: freezes})
     finally:  # An exceeded budget stops the job at its next record, but the work may already be done.
         steps.record(name, Header(parents=parents).wrap(value))

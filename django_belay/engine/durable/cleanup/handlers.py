@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
+from django_belay.engine.accidents import is_decision
 from django_belay.engine.durable.calls.sequences import list_handled
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, ChildrenFailed, Fail
+from django_belay.records.compensations import DECLARED
 from django_belay.records.handled_error import RETRY_HINT, HandledError
 from django_belay.records.reserved import FAILED, SPAWN
 from django_belay.records.step_history import read_header
@@ -149,4 +151,7 @@ def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
         return False
     if step_field(error) not in ({}, step_field(handled)):
         return False  # A step of the handler has failed, and can run again.
+    may_resume = DECLARED in calls.history.steps or run.job.parent_id is not None
+    if may_resume and calls.steps.divergences.freezes_on_error:
+        return is_decision(error, run.definition.options)  # After an accident, it resumes as a retry would.
     return isinstance(error, Fail) or is_final(error, run.job, run.definition.options)

@@ -12,7 +12,8 @@ from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup.scheduling import enqueue_cleanups
-from django_belay.exceptions import Cancel, Fail, JobNotFound
+from django_belay.engine.run import Halt
+from django_belay.exceptions import Cancel, JobNotFound
 from django_belay.records.lines import get_serial_key
 from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
 from django_belay.records.reserved import CHILD, STOPPED
@@ -36,9 +37,10 @@ def find_wait(attempt: Attempt) -> Awaiting | None:
     has_failed = obstacle.state == "failed"
     key = get_serial_key(attempt.job.meta)
     if key and key == get_serial_key(obstacle.meta) and (has_failed or obstacle.state == "held"):
-        raise Fail(
+        raise Halt(
             f"The fork cannot wait for the cleanup job {obstacle.id}, which needs its serial key. "
-            "Let that job finish, and then fork this one."
+            "Let that job finish, and then fork this one.",
+            "It is a fork, and a cleanup job that it must wait for needs its serial key.",
         )
     if has_failed:
         steps.record(f"{BLOCKED}{obstacle.id}", None)
@@ -52,9 +54,10 @@ def _find_obstacle(attempt: Attempt, originals: Sequence[Original]) -> Job | Non
     records = attempt.steps.history.steps
     for job_id in [int(name.removeprefix(BLOCKED)) for name in records if name.startswith(BLOCKED)]:
         if _find_job(attempt, job_id) is None:
-            raise Fail(
+            raise Halt(
                 f"The cleanup job {job_id} failed and has been deleted. "
-                "Check what is left to undo, and then fork this job."
+                "Check what is left to undo, and then fork this job.",
+                "It is a fork, and a cleanup job that it must wait for failed and has been deleted.",
             )
     obstacles = (job for original in originals for job in _iter_obstacles(attempt, original))
     return next(obstacles, None)
@@ -76,9 +79,10 @@ def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
         yield from _iter_cleanups(attempt, member)
     yield from _iter_shared_cleanups(attempt, job)
     if original.may_have_undone(attempt.services.storage.get_steps(job.id), attempt.steps.history.steps):
-        raise Fail(
+        raise Halt(
             f"Job {job.id} reached a cleanup or a call of ctx.on_abort() while it was being replaced, so it may "
-            "have undone work that this fork has kept. Fork this job from the first step that was undone."
+            "have undone work that this fork has kept. Fork this job from the first step that was undone.",
+            "It is a fork, and its original may have undone work that it has kept.",
         )
 
 

@@ -11,7 +11,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import RunStatus
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.history.step_records import StepRecords
-from django_belay.engine.run import Run
+from django_belay.engine.run import Halt, Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Fail
 from django_belay.records.reserved import COST, TRANSACTION
@@ -70,9 +70,10 @@ class StepCosts(StepRecords):
         self._write_marker(marker, name, FREE, value)
 
     def _note_cost_error(self, name: str, cause: Exception) -> Fail:
-        error = Fail(
+        error = Halt(
             f"The cost of step {name!r} could not be computed ({type(cause).__name__}: {cause}). Its value is "
-            "recorded. Fix the cost and retry the job, which charges the step without calling it again."
+            "recorded. Fix the cost and retry the job, which charges the step without calling it again.",
+            "The cost of a step could not be computed.",
         )
         error.__cause__ = cause
         self._cost_errors.append(error)

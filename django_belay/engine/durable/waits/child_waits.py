@@ -25,6 +25,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.child_jobs import ChildJobs, read_ids
 from django_belay.engine.durable.waits.base import Wait
 from django_belay.engine.durable.waits.deadlocks import cancel_deadlocked
+from django_belay.engine.durable.waits.failed_children import retry_failed
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.erasure import check_result_not_erased
 from django_belay.records.lines import may_have_turn
@@ -151,6 +152,8 @@ class ChildrenWait(Wait[list[JSON]]):
         missing = [job_id for job_id in ids if job_id not in outcomes]
         if missing:
             ChildJobs(attempt).raise_gone(missing)
+        if retry_failed(attempt, self._spawns, outcomes):
+            return self._load_outcomes(ids)
         self._outcomes |= outcomes
         if attempt.succeeded:  # The run keeps only the outcomes that no wait has used.
             for job_id in ids:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import orjson
 
@@ -23,7 +23,7 @@ from django_belay.contract.admission import (
 )
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
-from django_belay.exceptions import BelayError
+from django_belay.exceptions import BelayError, Unavailable
 from django_belay.records import slices
 from django_belay.records.reserved import TICKET, Lifetime, Place, select
 from django_belay.records.step_limits import get_ticket_expiry_ms
@@ -39,8 +39,11 @@ from django_belay.storage.base import (
     LimitedDemand,
     Reclaimed,
     Renewal,
+    Rescue,
+    Storage,
     inherit_meta,
     no_follow_ups,
+    no_rescue,
 )
 from django_belay.storage.base.marks import read, write
 from django_belay.utils.log import get_logger
@@ -288,14 +291,47 @@ class ClaimOperations(Operations):
         now: datetime,
         backoff: Backoff,
         follow_ups: FollowUps = no_follow_ups,
+        rescue: Rescue = no_rescue,
         limit: int = 200,
     ) -> list[Reclaimed]:
         expired = self.find_expired(now=now, limit=_EXPIRED_OVERFETCH * limit)
+        rescued, expired = self._rescue(expired, rescue, now=now, limit=limit)
         delays = {lease.job_id: backoff(lease.attempt) for lease in expired}
         follow_up_jobs = {
             lease.job_id: jobs for lease in expired if (jobs := follow_ups(lease.job_id, lease.kind))
         }
-        return self.reclaim(delays, follow_up_jobs, now=now, limit=limit) if delays else []
+        limit -= len(rescued)
+        return rescued + (
+            self.reclaim(delays, follow_up_jobs, now=now, limit=limit) if delays and limit else []
+        )
+
+    def _rescue(
+        self, expired: Sequence[Expired], rescue: Rescue, *, now: datetime, limit: int
+    ) -> tuple[list[Reclaimed], list[Expired]]:
+        """Store the acks of ``rescue``, which an owner of 1.3 accepts too. Return their results and the other jobs."""
+        rescued: list[Reclaimed] = []
+        others = []
+        for lease in expired:
+            if len(rescued) == limit:
+                break
+            ack = rescue(lease.job_id, lease.kind)
+            try:
+                result = ack and cast(Storage, self).ack(ack, now=now)
+            except Unavailable:
+                raise
+            except Exception as error:
+                message = "Could not reclaim the expired lease of job %s (%s): %s"
+                fields = {"belay_job_id": lease.job_id, "belay_kind": lease.kind}
+                sweeper_logger.warning(message, lease.job_id, lease.kind, error, extra=fields)
+                continue
+            if ack and isinstance(result, Applied):
+                holder = ack.lease.leased_by
+                rescued.append(
+                    Reclaimed(job_id=lease.job_id, kind=lease.kind, leased_by=holder, state=result.state)
+                )
+            else:
+                others.append(lease)
+        return rescued, others
 
     @read()
     @locked

@@ -1,0 +1,247 @@
+"""Freeze a job that has work to undo instead of failing it by accident. This is ``FREEZE_ON_ERROR``.
+
+Compensations run once a job is failed or cancelled, so it may fail only by a *decision*, as ``is_decision()`` defines
+it. Any other failure is an *accident*. Whatever is about to fail a job passes that outcome through
+``classify_failure()``: the end of a run, a run that could not start, a rejected ack and an expired lease.
+
+An accident freezes the job as a mismatch does (``engine.mismatches``), which gives its last attempt back. Once it is
+unfrozen, each failure raises ``max_attempts`` by one, until it has had as many attempts as a new job. With
+``max_attempts=3``, attempt 3 freezes the job. It resumes with attempts 3, 4 and 5, and the last of them freezes it again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+
+from django_belay.contract import envelope
+from django_belay.contract.fence import is_lease_expired
+from django_belay.contract.job import JSON, Job, Lease, Step
+from django_belay.contract.outcome import (
+    ACCIDENT,
+    DECISION,
+    DIFFERENCE,
+    Failed,
+    Frozen,
+    Retried,
+    reclaim_outcome,
+)
+from django_belay.engine.outcomes import (
+    PERMANENT_ERRORS,
+    RECORDED_FAILURE,
+    default_delay,
+    delay_after,
+    is_call_failure,
+    is_excluded_by_retry_on,
+    is_final,
+    list_leaves,
+    primary_exception,
+)
+from django_belay.engine.run import Halt
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import (
+    BudgetExceeded,
+    BudgetStop,
+    ChildrenFailed,
+    Fail,
+    JobCancelled,
+    JobError,
+    SignalTimeout,
+    StorageError,
+)
+from django_belay.records import unfreezing
+from django_belay.records.cleanup import COMPENSATING, UNDONE
+from django_belay.records.compensations import DECLARED, FREEZES_KEY, has_work_to_undo
+from django_belay.records.reserved import CLEANUP, SPAWN
+from django_belay.registry import JobDefinition, JobOptions
+from django_belay.storage.base import Ack
+
+#: A job's records by name.
+Records = Mapping[str, Step]
+
+# The name of a ``ctx.step()`` call or of a task can contain data, so only that of a ``@step`` function is used.
+_STEP_FUNCTION = re.compile(r"(?:.*/)?([\w.]+)#[0-9]+")
+_CLASS_PATH = re.compile(r"[\w.<>]+")
+_LEASE_EXPIRED = "lease_expired"
+
+
+def is_decision(error: BaseException, options: JobOptions, child_ids: Container[int] = ()) -> bool:
+    """Return whether a job's code or options chose to fail it with this error. In a group, one such error is enough."""
+    error = primary_exception(error)
+    if isinstance(error, Fail | BudgetStop):
+        return not isinstance(error, Halt)
+    if RECORDED_FAILURE in getattr(error, "__notes__", ()):
+        return True
+    leaves = list_leaves(error)
+    if any(isinstance(one, (SignalTimeout, *options.give_up_on)) for one in (error, *leaves)):
+        return True
+    if any(map(has_ended_by_decision, _iter_failed_children(error, child_ids))):
+        return True
+    # These are final whatever ``retry_on`` says, so it has decided nothing about them.
+    own = [one for one in leaves if not (isinstance(one, PERMANENT_ERRORS) or is_call_failure(one))]
+    return is_excluded_by_retry_on(error, own, options)
+
+
+def has_ended_by_decision(child: JobError) -> bool:
+    """Return whether a child job is known to have ended by a decision. Earlier releases and other SDKs don't say."""
+    if isinstance(child, JobCancelled | BudgetExceeded):
+        return True
+    return any(entry.get(DECISION) is True for entry in child.errors[-1:])
+
+
+def classify_failure(
+    services: Services,
+    job: Job,
+    definition: JobDefinition | None,
+    failure: Failed,
+    error: BaseException | None = None,
+    known: Records | None = None,
+) -> Failed | Frozen | Retried:
+    """Return the outcome to store for a job that would fail without ``FREEZE_ON_ERROR``. This may block.
+
+    Args:
+        definition: The job's, unless this process doesn't know its kind.
+        error: The exception that ended its run, if there was one.
+        known: The records that the run had in memory, if any. They can save reading the history.
+    """
+    if not _may_apply(services, job.kind, definition, may_be_child=job.parent_id is not None):
+        return failure
+    options = definition.options if definition else JobOptions()
+    records = _read_records(services, job, options, known)
+    child_ids = _list_child_ids(records or {})
+    if UNDONE in (records or ()) or (error is not None and is_decision(error, options, child_ids)):
+        return failure if job.parent_id is None else Failed(error={**failure.error, DECISION: True})
+    retry = _find_retry(services, job, options, failure, error, records or {})
+    if retry:
+        return retry
+    # If the history can't be read, there may be work to undo.
+    may_undo = records is None or (COMPENSATING not in records and has_work_to_undo(records.values()))
+    if not (may_undo and _is_enabled(services, definition, records or {})):
+        return failure
+    difference = _describe(failure.error, error, child_ids)
+    return Frozen(error={**failure.error, DIFFERENCE: difference, ACCIDENT: True})
+
+
+def classify_expired_lease(services: Services, job_id: int, kind: str, *, now: datetime) -> Ack | None:
+    """Return what to store instead of failing a job whose lease has expired, if anything. This may block."""
+    definition = services.registry.find(kind)
+    if not _may_apply(services, kind, definition, may_be_child=True):
+        return None
+    job = services.storage.get_job(job_id)
+    outcome = reclaim_outcome(attempt=job.attempt, max_attempts=job.max_attempts, now=now, ready_at=now)
+    if not (
+        job.state == "running" and is_lease_expired(job.lease_until, now) and isinstance(outcome, Failed)
+    ):
+        return None
+    outcome = classify_failure(services, job, definition, outcome)
+    lease = Lease(job.id, job.attempt, job.leased_by or "", job.workflow_id, job.parent_id)
+    return None if isinstance(outcome, Failed) else Ack(lease, outcome)
+
+
+def _may_apply(
+    services: Services, kind: str, definition: JobDefinition | None, *, may_be_child: bool
+) -> bool:
+    """Return whether a job or one of its ancestors may have the option. This reads nothing."""
+    if kind.startswith(CLEANUP):  # It has no compensations.
+        return False
+    if definition is None:
+        return True
+    if definition.extension:  # Celery has already reported the failure.
+        return False
+    if _is_enabled(services, definition, {}):
+        return True
+    return may_be_child and (
+        services.options.freeze_on_error or any(one.options.freeze_on_error for one in services.registry)
+    )
+
+
+def _is_enabled(services: Services, definition: JobDefinition | None, records: Records) -> bool:
+    """Return whether a job has the option. If its kind is unknown here, its history has its own value."""
+    override = definition.options.freeze_on_error if definition else None
+    if definition is None and DECLARED in records:
+        value = envelope.decode_or_opaque(records[DECLARED].value)
+        override = value.get(FREEZES_KEY) if isinstance(value, dict) else None
+    return services.options.freeze_on_error if override is None else bool(override)
+
+
+def _read_records(services: Services, job: Job, options: JobOptions, known: Records | None) -> Records | None:
+    """Return a job's records, or ``None`` if the storage fails."""
+    if options.chunk is not None:
+        return {}
+    if known is not None and DECLARED not in known:  # Otherwise, what a rollback has removed matters.
+        return dict(known)
+    try:
+        return {step.name: step for step in services.storage.pinned_to([job]).get_steps(job.id)}
+    except StorageError as error:
+        message = "Could not read the step history of job %s to find out whether it has work to undo: %s"
+        worker_log.warning(message, job.id, error, extra=job_log_fields(job))
+        return None
+
+
+def _list_child_ids(records: Records) -> set[int]:
+    spawns = (
+        envelope.decode_or_opaque(step.value) for name, step in records.items() if name.startswith(SPAWN)
+    )
+    return {pk for ids in spawns if isinstance(ids, list) for pk in ids if isinstance(pk, int)}
+
+
+def _iter_failed_children(error: BaseException, child_ids: Container[int]) -> Iterator[JobError]:
+    for one in list_leaves(error):
+        if isinstance(one, ChildrenFailed):
+            yield from one.failures
+        elif isinstance(one, JobError) and one.job_id in child_ids:
+            yield one
+
+
+def _find_retry(
+    services: Services,
+    job: Job,
+    options: JobOptions,
+    failure: Failed,
+    error: BaseException | None,
+    records: Records,
+) -> Retried | None:
+    """Return another attempt for a job that has resumed, if only its ``max_attempts`` prevents one."""
+    record = unfreezing.find_record(records)
+    if record is None:
+        return None
+    allowed = min(job.max_attempts, options.max_attempts or services.options.max_attempts)
+    anew = replace(job, attempt=unfreezing.count_failures(job, record) + 1, max_attempts=allowed)
+    now = services.clock.now()
+    if error is None:
+        if failure.error["error"] != _LEASE_EXPIRED or anew.attempt >= allowed:
+            return None
+        delay = default_delay(anew.attempt)
+    elif isinstance(primary_exception(error), Halt) or is_final(error, anew, options):
+        return None
+    else:
+        delay = delay_after(error, options.backoff or services.options.backoff, anew, now=now)
+    return Retried(ready_at=now + delay, error=failure.error, adds_attempt=True)
+
+
+def _describe(entry: Mapping[str, JSON], error: BaseException | None, child_ids: Container[int]) -> str:
+    """Say what happened. This groups frozen jobs and appears in alerts, so it has no message or other data."""
+    if error is None:
+        if entry["error"] == _LEASE_EXPIRED:
+            return "Its worker stopped or lost the lease during its last attempt."
+        return "A worker could not start it, or could not store its outcome."
+    error = primary_exception(error)
+    if isinstance(error, Halt):
+        return error.summary
+    causes = [_name_cause(child) for child in _iter_failed_children(error, child_ids)]
+    if causes:
+        return f"A child job failed with {min(causes)}."
+    name = min(type(one).__name__ for one in list_leaves(error))
+    steps = filter(None, map(_STEP_FUNCTION.fullmatch, reversed(entry.get("steps", ()))))
+    step = None if isinstance(error, BaseExceptionGroup) else next(steps, None)
+    return f"Step {step[1]!r} raised {name}." if step else f"It raised {name}."
+
+
+def _name_cause(child: JobError) -> str:
+    entry = child.errors[-1] if child.errors else {}
+    if _CLASS_PATH.fullmatch(str(entry.get("type", ""))):
+        return str(entry["type"]).rpartition(".")[2]
+    return "an expired lease" if entry.get("error") == _LEASE_EXPIRED else "an error"

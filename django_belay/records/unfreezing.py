@@ -1,0 +1,46 @@
+"""The records of a job that resumes after an accident. See ``engine.accidents``.
+
+Unfreezing only changes a job's state, whichever release or SDK does it. The job's next run therefore writes an
+``UNFROZEN`` record, from which it counts its new attempts. If it then waits for child jobs that it had spawned before, it
+retries those that failed by accident. Each of them gets such a record too, so it does the same for its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from django_belay.contract.job import Job
+from django_belay.contract.outcome import ACCIDENT
+from django_belay.records.cleanup import Cancellation
+from django_belay.records.reserved import UNFROZEN
+
+
+def has_accident(job: Job) -> bool:
+    """Return whether the last of a job's errors is an accident that froze it."""
+    match job.errors:
+        case [*_, dict(entry)]:
+            return entry.get(ACCIDENT) is True
+    return False
+
+
+def name_record(job: Job) -> str:
+    """Return the name of the record that says that a job resumes after its last error."""
+    return f"{UNFROZEN}{_count_errors(job)}"
+
+
+def find_record(names: Iterable[str]) -> str | None:
+    """Return the latest ``UNFROZEN`` record among the names of a job's records."""
+    return max((name for name in names if name.startswith(UNFROZEN)), key=get_number, default=None)
+
+
+def get_number(record: str) -> int:
+    return int(record.removeprefix(UNFROZEN))
+
+
+def count_failures(job: Job, record: str) -> int:
+    """Return how many attempts have failed since a job resumed."""
+    return _count_errors(job) - get_number(record)
+
+
+def _count_errors(job: Job) -> int:
+    return Cancellation.latest(job.id, job.errors).number

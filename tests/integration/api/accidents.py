@@ -1,0 +1,74 @@
+"""A paid order and a service that can be down, for the tests of FREEZE_ON_ERROR."""
+
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_belay import step
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.testing import drain, override_belay
+from tests.integration.api.programs import deploy, done, failures
+
+down = set()
+
+
+class Declined(Exception):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def outage(clock):
+    """Turn the option on, and make ``ship()`` fail until the test clears ``down``."""
+    down.clear()
+    down.add("ship")
+    with override_belay(FREEZE_ON_ERROR=True, STRICT_REPLAY="freeze"):
+        yield
+
+
+@step
+def refund():
+    done.append("refund")
+
+
+@step(undo=refund)
+def charge():
+    done.append("charge")
+
+
+@step
+def ship(what: str = "ship"):
+    failures[what] += 1
+    if what in down:
+        raise ConnectionError(f"{what} is down, at call {failures[what]}")
+    done.append(what)
+
+
+def buy(ctx):
+    charge()
+    ship()
+
+
+def run(function=buy, **options):
+    """Run a job until it finishes or is frozen."""
+    handle = deploy(function, **options).enqueue()
+    drain(with_scheduled=True)
+    return handle.refresh()
+
+
+def belay_jobs(*arguments):
+    wait_for_index()
+    call_command("belay_jobs", *map(str, arguments), stdout=(out := StringIO()), stderr=out)
+    return out.getvalue()
+
+
+def unfreeze(handle):
+    """Take the one action, run all jobs and return the job's state."""
+    belay_jobs("unfreeze", "--mismatched")
+    drain(with_scheduled=True)
+    return handle.refresh().state
+
+
+def repair(handle):
+    down.clear()
+    return unfreeze(handle)
