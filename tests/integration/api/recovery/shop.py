@@ -71,7 +71,7 @@ def define(name, action, on_loop=None, **options):
 
     async def afunction(order: str, purchase: str) -> str | None:
         if action is request_charge:
-            current_step()  # Async code usually asks for its key on the event loop.
+            _ = current_step().idempotency_key  # Async code usually asks for its key on the event loop.
         if on_loop:
             on_loop()
         return await sync_to_async(function)(order, purchase)
