@@ -7,7 +7,8 @@ Instances are numbered in the order of the step's arguments. A field's values ar
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -15,11 +16,18 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 Ranges: TypeAlias = list[list[Any]]
+#: A field of an instance: the first call that received the instance, its number in that call, and the field's name.
+FieldKey: TypeAlias = tuple[str, int, str]
+#: The hashes of values, by the first and the last part of their ``FieldKey``.
+Given: TypeAlias = dict[str, dict[str, Ranges]]
 
+#: How much a record holds of all fields other than keys. Every resume reads the whole history.
+MAX_FIELD_BYTES: Final = 16_384
 #: Takes the place of a value that is not stored.
 OMITTED: Final = object()
 # Release 1.2 rejects a record with an unknown key, so later parts are stored in "unchanged", under no field's name.
 _ADDED: Final = "+"
+_GIVEN: Final = "++"
 _DECODERS: Final[dict[str, Callable[[Any], object]]] = {
     "omitted": lambda _: OMITTED,
     "json": json.loads,
@@ -45,6 +53,8 @@ class InstanceFields:
         before: The hash of the value that each of ``changes`` replaced, by field. Some may be missing.
         attributes: The names of the other attributes that the step reset, and of the fields that it then left unsaved.
             Release 1.2 did not record them.
+        given: The values that the step or the job's code gave to fields that an earlier step had set. It is ``None`` if
+            they are too large, or if an earlier release than 1.4 wrote the record.
     """
 
     models: str = ""
@@ -54,19 +64,44 @@ class InstanceFields:
     unchanged: dict[str, str] = field(default_factory=dict)
     before: dict[str, Ranges] = field(default_factory=dict)
     attributes: Ranges | None = None
+    given: Given | None = None
 
     def dumps(self) -> str:
         fields = dict(vars(self))
-        added = [fields.pop("before"), fields.pop("attributes")]
+        added, given = [fields.pop("before"), fields.pop("attributes")], fields.pop("given")
         if self.attributes is not None:
-            fields["unchanged"] = {**self.unchanged, _ADDED: added}
+            fields["unchanged"] = {**self.unchanged, _ADDED: added} | (
+                {} if given is None else {_GIVEN: given}
+            )
         return json.dumps({key: value for key, value in fields.items() if value}, separators=(",", ":"))
 
     @classmethod
     def loads(cls, text: str | bytes) -> InstanceFields:
         fields = json.loads(text)
         before, attributes = fields.get("unchanged", {}).pop(_ADDED, ({}, None))
-        return cls(**fields, before=before, attributes=attributes)
+        given = fields.get("unchanged", {}).pop(_GIVEN, None)
+        return cls(**fields, before=before, attributes=attributes, given=given)
+
+
+def encode_given(hashes: Mapping[FieldKey, str], limit: int) -> Given | None:
+    """Encode the hashes of fields' values. Return ``None`` if that takes more than about ``limit`` bytes."""
+    columns = defaultdict(list)
+    for (call, index, name), hashed in sorted(hashes.items()):
+        columns[call, name].append((index, hashed))
+    given: Given = {}
+    for (call, name), column in columns.items():
+        ranges = encode_ranges(column, limit)
+        limit -= len(ascii([call, name, ranges]))
+        if ranges is None or limit < 0:
+            return None
+        given.setdefault(call, {})[name] = ranges
+    return given
+
+
+def decode_given(given: Given) -> Iterator[tuple[FieldKey, Any]]:
+    for call, columns in given.items():
+        for name, ranges in columns.items():
+            yield from (((call, index, name), hashed) for index, hashed in decode_ranges(ranges))
 
 
 def encode_ranges(values: Iterable[tuple[int, object]], limit: int) -> Ranges | None:

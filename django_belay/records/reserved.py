@@ -162,6 +162,7 @@ PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to 
 STOPPED = _signal("$stopped", "Wakes the forks that wait for a replaced job or a cleanup job.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
+GIVEN = _signal("$given", "The hashes of field values that no step has recorded.", _HIDDEN, kept=Lifetime.JOB)
 ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)
 LOG_SIGNAL = _signal("$log", "The tail of the job's log.", _HIDDEN, kept=Lifetime.JOB)
 IN_LINE = _signal(

@@ -27,10 +27,10 @@ from django_belay.db import storage_for_client
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.outcomes import set_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Snooze
+from django_belay.records.crashes import TIMEOUT, is_crash
 
 CHORD_UNLOCK = "celery.chord_unlock"
 # The types of stored errors.
-PROCESS_DIED, TIMEOUT = "django_belay.engine.isolation.ProcessDied", "django_belay.exceptions.Timeout"
 #: The minimum delay of a task that is requeued or moved to another queue.
 REQUEUE_DELAY = timedelta(seconds=1)
 
@@ -118,7 +118,7 @@ class TaskRunner:
 
     def _run_message(self, message: Message, last_event: JSON) -> None:
         task, queue, last = self._task, self._context.job.queue, last_event.get("celery")
-        if last == "finished" and _is_crash(self._find_error_entry(last_event)):
+        if last == "finished" and is_crash(self._find_error_entry(last_event)):
             self._record("finished")
             raise Fail("The task had already failed or been revoked when its process stopped.")
         try:
@@ -306,10 +306,6 @@ class TaskRunner:
 
     def _now(self) -> datetime:
         return get_attempt(self._context).services.clock.now()
-
-
-def _is_crash(entry: JSON) -> bool:
-    return entry.get("error") == "lease_expired" or entry.get("type") in (PROCESS_DIED, TIMEOUT)
 
 
 def _move_job(job: Job, *_: object) -> None:

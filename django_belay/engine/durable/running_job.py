@@ -204,10 +204,14 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
     sequence = current_sequence.get()
     if attempt is None or sequence is None:
         return
+    followed = attempt.calls.followed.get(instance._state) if attempt.has_calls else None
+    if followed and attempt.calls.given:
+        django = attempt.services.hooks.django_values
+        attempt.calls.given.saved |= followed.hash_saved(instance, update_fields, django)
     if sequence.parents:
         argument_changes.note_save(instance, update_fields)
-        if instance._state in attempt.calls.followed:
-            attempt.calls.followed[instance._state].note_save(instance, update_fields)
+        if followed:
+            followed.note_save(instance, update_fields)
     elif created and not attempt.run.is_first:
         list_transactions = attempt.services.hooks.watch_transactions
         # In a transaction, the row may be new after all: an earlier run may have rolled it back.

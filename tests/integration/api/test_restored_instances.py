@@ -1,6 +1,7 @@
 """Restoring a new model instance overwrites no newer data, and suits models with trackers and custom descriptors."""
 
 import json
+from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from uuid import uuid4
@@ -16,12 +17,14 @@ from djmoney.models.fields import MoneyField
 from djmoney.money import Money
 from model_utils import FieldTracker
 
-from django_belay import step
+from django_belay import client, step
+from django_belay.db import storage_for_client
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
+from django_belay.exceptions import LeaseLost
 from django_belay.records.instance_fields import InstanceFields
-from django_belay.testing import override_belay
+from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, done, finish, reported, start
+from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
 from tests.integration.api.test_new_instances import read_history
 
 clock = programs.clock
@@ -42,6 +45,9 @@ with isolate_apps("django.contrib.auth"):
 
     class Sale(Base):
         pass
+
+    class Stamped(Base):
+        changed = models.DateTimeField(auto_now=True)
 
     class Invoice(Base):
         total = MoneyField(max_digits=9, decimal_places=2, default_currency="EUR")
@@ -93,20 +99,21 @@ TRACKED = [TrackedInInit, TrackedInFromDb, WithFieldTracker, WithLifecycle]
 def tables(clock):
     editor = connection.schema_editor()  # On SQLite, it cannot be entered in a transaction.
     editor.deferred_sql = []
-    for model in (Sale, Invoice, *TRACKED):
+    for model in (Sale, Stamped, Invoice, *TRACKED):
         editor.create_model(model)
     with override_belay(STRICT_REPLAY=True):
         yield
 
 
-@pytest.fixture(params=["current", "1.2"])
+@pytest.fixture(params=["current", "1.3", "1.2"])
 def release(request, monkeypatch):
-    """Write the records of this release, or those of 1.2, which lack the former values and the attributes."""
-    dumps = InstanceFields.dumps
-    if request.param == "1.2":
+    """Write the records of a release. Those of 1.3 lack the given values, and those of 1.2 also the former ones."""
+    dumps, missing = InstanceFields.dumps, {"1.3": "given", "1.2": "attributes"}.get(request.param)
+    if missing:
         monkeypatch.setattr(
-            InstanceFields, "dumps", lambda self: dumps(InstanceFields(**vars(self) | {"attributes": None}))
+            InstanceFields, "dumps", lambda self: dumps(InstanceFields(**vars(self) | {missing: None}))
         )
+    return request.param
 
 
 def assign_fields(instance, **fields):
@@ -141,6 +148,176 @@ def test_refreshed_field_keeps_newer_data(release, is_named):
     Sale.objects.update(status="paid")
     assert (finish(handle), reported()) == ("succeeded", "")
     assert Sale.objects.values_list("status", "parcel").get() == ("paid", "P1")
+
+
+def reserve(model=Sale, **fields):
+    """Return an instance that the job has refreshed and a step has changed, and note what the job then sees."""
+    update(sale := model(**fields))
+    sale.refresh_from_db()
+    update(sale, status="reserved")
+    done.append(sale.status)
+    return sale
+
+
+@step
+def ship_all(sales):
+    for sale in sales:
+        update_fields(sale, status="shipped")
+
+
+@step(max_attempts=1)
+def ship_and_fail_once(sale):
+    update_fields(sale, status="shipped")
+    fail_once()
+
+
+#: The ways in which a job can give a later value, of which earlier releases recorded only the first three.
+SHIPMENTS = {
+    "step": lambda ctx, sale: update(sale, status="shipped"),
+    "named step": lambda ctx, sale: ctx.step("ship", update_fields, sale, status="shipped"),
+    "step that doesn't save": lambda ctx, sale: (
+        update(sale, status="packed"),
+        assign(sale, status="shipped"),
+    ),
+    "list": lambda ctx, sale: ship_all([Sale(), sale]),
+    "code and step": lambda ctx, sale: (assign_fields(sale, status="shipped"), update(sale)),
+    "code and named step": lambda ctx, sale: (
+        assign_fields(sale, status="shipped"),
+        ctx.step("save", sale.save),
+    ),
+    "code": lambda ctx, sale: update_fields(sale, status="shipped"),
+    "closure": lambda ctx, sale: step(name="ship")(lambda: update_fields(sale, status="shipped"))(),
+    "failed step": lambda ctx, sale: ship_and_fail_once(sale),
+}
+
+
+def check_shipment(shipment, **options):
+    def main(ctx):
+        SHIPMENTS[shipment](ctx, reserve())
+        ctx.sleep("delivery", 1)
+        ctx.wait_signal("go")
+
+    assert (finish(start(main, **options)), set(done), reported()) == ("succeeded", {"reserved"}, "")
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("shipment", list(SHIPMENTS)[:3])
+def test_value_that_a_later_step_gave_is_not_newer_data(release, shipment):
+    check_shipment(shipment)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("shipment", list(SHIPMENTS)[3:])
+def test_value_that_the_job_gave_in_another_way_is_not_newer_data(shipment):
+    check_shipment(shipment)
+
+
+def test_given_values_of_an_encrypted_job_are_encrypted():
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        check_shipment("code", encrypted=True)
+        [handle] = client.list_jobs(kind="programs.main")
+    signal = storage_for_client().storage.find_signal([f"job:{handle.id}"], "$given")
+    assert fingerprint("shipped") not in str(signal.payload)
+
+
+def test_value_that_a_step_recorded_takes_no_further_write():
+    handle = start(lambda ctx: (update(reserve(), status="shipped"), ctx.wait_signal("go")))
+    assert storage_for_client().storage.find_signal([f"job:{handle.id}"], "$given") is None
+
+
+def test_later_value_in_an_async_job(release):
+    async def main(ctx):
+        sale = await sync_to_async(reserve)()
+        await ctx.step("pack", update_fields, sale, status="packed")
+        await sale.arefresh_from_db()
+        await ctx.step("label", update_fields, sale, status="labelled")
+        done.append(sale.status)
+        await sync_to_async(update)(sale, status="shipped")
+        await ctx.wait_signal("go")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved", "labelled"] * 2, "")
+
+
+@pytest.mark.parametrize("change", ["refresh", "save", "assign"])
+def test_time_that_differs_in_each_run_is_not_newer_data(release, change):
+    def main(ctx):
+        update(sale := Stamped())
+        {"refresh": sale.refresh_from_db, "save": sale.save}.get(
+            change, lambda: assign_fields(sale, changed=timezone.now())
+        )()
+        update(sale)
+        done.append(sale.changed)
+        update(sale)
+        ctx.wait_signal("go")
+
+    assert (finish(start(main)), done[0], reported()) == ("succeeded", done[1], "")
+
+
+def test_value_that_the_job_gave_to_another_instance_is_newer_data(release):
+    def main(ctx):
+        first, second = reserve(), reserve()
+        update(second, status="paid")
+        ctx.wait_signal("go")
+        update(first, parcel="P1")
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), Sale.objects.get(parcel="P1").status) == ("succeeded", "paid")
+    assert ("primary key" in reported()) is (release != "current")
+
+
+def test_newer_data_survives_later_replays(release):
+    def main(ctx):
+        sale = reserve()
+        ctx.wait_signal("go")
+        update(sale, parcel="P1")
+        ctx.sleep("packing", 1)
+        update(sale, parcel="P2")
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), reported()) == ("succeeded", "")
+    assert Sale.objects.values_list("status", "parcel").get() == ("paid", "P2")
+
+
+@pytest.mark.parametrize("release", ["current", "1.3"], indirect=True)
+def test_field_that_has_held_newer_data_keeps_following_the_row(release):
+    def main(ctx):
+        sale = reserve()
+        ctx.wait_signal("go")
+        if sale.status != "reserved":
+            update(sale, status="shipped")
+            ctx.sleep("delivery", 1)
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), done, reported()) == ("succeeded", ["reserved", "paid", "shipped"], "")
+
+
+def test_mismatch_after_a_kept_value_gets_advice():
+    def main(ctx):
+        do(reserve().status)
+        ctx.wait_signal("go")
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert finish(handle) == "failed"
+    assert "Pass steps the primary key" in reported()
+
+
+def test_kept_value_is_reported_after_a_crash(clock):
+    @step
+    def ship(sale):
+        update_fields(sale, status="shipped")
+        if len(done) == 1:
+            raise LeaseLost
+
+    handle = start(lambda: ship(reserve()))
+    clock.advance(60)
+    storage_for_client().storage.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
+    drain(with_scheduled=True)
+    assert handle.refresh().state == "succeeded"
+    assert "Pass steps the primary key" in reported()
 
 
 def test_async_job_with_an_instance_that_was_refreshed_but_never_saved(release):

@@ -25,6 +25,7 @@ class FieldNames(NamedTuple):
     Attributes:
         keys: The primary keys, including those of parent models.
         generated: The fields with a callable default, which can differ in each run.
+        automatic: The fields with ``auto_now``, which every save sets.
         masked: The fields whose names the masking of secrets applies to.
         converted: The custom fields whose columns hold something else than their values, as encrypted ones do.
     """
@@ -32,6 +33,7 @@ class FieldNames(NamedTuple):
     all: tuple[str, ...]
     keys: set[str]
     generated: set[str]
+    automatic: set[str]
     masked: set[str]
     converted: set[str]
     relations: list[Any]
@@ -40,7 +42,7 @@ class FieldNames(NamedTuple):
 @lru_cache(maxsize=1024)
 def get_names(options: Any) -> FieldNames:
     fields = {field.attname: field for field in options.concrete_fields}
-    names = FieldNames(tuple(fields), set(), set(), set(), set(), [])
+    names = FieldNames(tuple(fields), set(), set(), set(), set(), set(), [])
     for name, field in fields.items():
         converter = getattr(field, "from_db_value", None)
         if field.primary_key or field in getattr(options, "pk_fields", ()):
@@ -49,6 +51,8 @@ def get_names(options: Any) -> FieldNames:
             names.converted.add(name)
         if field.has_default() and callable(field.default) and field.default not in (dict, list):
             names.generated.add(name)
+        if getattr(field, "auto_now", False):
+            names.automatic.add(name)
         if is_secret_name(name) or name == "key":
             names.masked.add(name)
         if field.is_relation:
@@ -142,3 +146,11 @@ def update_related(instances: list[Any], changed: set[str]) -> None:
                 field.set_cached_value(instance, by_key[field.target_field, key])
             elif field.is_cached(instance):
                 field.delete_cached_value(instance)
+
+
+def is_equal(first: Any, second: Any) -> bool:
+    try:
+        # Comparing arrays gives an array.
+        return first is second or (type(first) is type(second) and (first == second) is True)
+    except Exception:
+        return False

@@ -14,25 +14,34 @@ loaded from the row instead. If there is no row, the job gets a warning.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
 
 from django_belay._compat.cpython import find_running_loop
-from django_belay.contract.encryption import decrypt, encrypt, is_encrypted
 from django_belay.engine.durable.arguments import change_tracking, model_fields
 from django_belay.engine.durable.arguments.argument_changes import Argument
-from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.arguments.fingerprints import (
+    describe,
+    fingerprint,
+    fingerprint_argument,
+    is_model,
+)
+from django_belay.engine.durable.arguments.given_values import GivenValues
 from django_belay.engine.durable.arguments.model_fields import ADDING, DATABASE, get_names
 from django_belay.engine.durable.arguments.restoration import Followed, Restoration, hash_column
-from django_belay.exceptions import InvalidInput
+from django_belay.engine.legacy.given_values import Place
 from django_belay.records.instance_fields import (
+    MAX_FIELD_BYTES,
     OMITTED,
+    FieldKey,
     InstanceFields,
     Ranges,
     decode_ranges,
+    encode_given,
     encode_ranges,
     has_omitted,
 )
@@ -41,9 +50,8 @@ from django_belay.records.step_history import Header
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
 
-#: How much a record holds of each key, and of all other fields together. Every resume reads the whole history.
+#: How much a record holds of each key.
 MAX_KEY_BYTES: Final = 65_536
-MAX_FIELD_BYTES: Final = 16_384
 #: The record of a call whose changes could not be stored.
 LOST: Final = ""
 _CURE: Final = "Create and save the instance in one step, and return its primary key."
@@ -81,8 +89,15 @@ class NewInstances:
     ) -> None:
         self._attempt, self._step, self._arguments, self._instances = attempt, step, arguments, instances
         self._django = next(iter(arguments.values())).django
-        known = attempt.calls.followed
-        self._followed = [known.get(one._state) or Followed(self._identify(one)) for one in instances]
+        calls, known = attempt.calls, attempt.calls.followed
+        with calls.numbering_lock:
+            self._given = calls.given = calls.given or GivenValues(
+                attempt.job, attempt.run, attempt.services, calls.steps
+            )
+        self._followed = [
+            known.get(one._state) or Followed(self._identify(one), (step, index))
+            for index, one in enumerate(instances)
+        ]
         self._record = InstanceFields(
             models=fingerprint(",".join(one._meta.model_name for one in instances)),
             data=fingerprint(";".join(one.identity for one in self._followed)),
@@ -92,6 +107,7 @@ class NewInstances:
         self._before: list[dict[str, Any]] = []
         self._had_row: list[bool] = []
         self._saves: list[int] = []
+        self._hashes: dict[FieldKey, str] = {}
         self._attributes: dict[int, change_tracking.Attributes] = {}
         self.has_restored = any(one.is_restored for one in self._followed)
         if self.has_restored:
@@ -133,7 +149,7 @@ class NewInstances:
                 for name in (names.keys & names.generated) - names.masked if instance._state.adding else ():
                     keys[name].append((index, vars(instance).get(name)))
             self._record.keys = {name: _encode_keys(values) or [] for name, values in keys.items()}
-        return self._dump()
+        return self._given.dump(self._record)
 
     def finish(self) -> object:
         """Return the record of a call whose function has returned or raised."""
@@ -148,7 +164,8 @@ class NewInstances:
             if model_fields.is_secret(instance, name, value) or (was_secret and self._has_saved(index)):
                 secret.add(name)
         reset = list(self._list_reset_attributes())
-        self.has_changes = bool(columns or reset)
+        self._update_given(columns)
+        self.has_changes = bool(columns or reset or self._hashes)
         keys = {ADDING, DATABASE}.union(*(get_names(one._meta).keys for one in self._instances))
         record, room = self._record, min(MAX_FIELD_BYTES, self._attempt.services.options.max_step_bytes // 4)
         record.changes, record.unchanged, record.before = {}, {}, {}
@@ -173,10 +190,28 @@ class NewInstances:
             if ranges:
                 record.before[name] = ranges
                 room -= len(ascii(ranges))
+        record.given = encode_given(self._hashes, room)
         restored = dict.fromkeys(map(id, self._instances), stored)
         for argument in self._arguments.values():
             argument.restored_fields = restored
-        return self._dump()
+        return self._given.dump(self._record)
+
+    def _update_given(self, columns: Mapping[str, list[tuple[int, object]]]) -> None:
+        """Note the values that the step or the job's code has given to fields that an earlier step set."""
+        for instance, followed in zip(self._instances, self._followed, strict=True):
+            values = {name: model_fields.read_field(instance, name, self._django) for name in followed.last}
+            changed = {
+                name: one
+                for name, one in values.items()
+                if not model_fields.is_equal(one, followed.last[name])
+            }
+            self._hashes |= followed.hash_given(instance, changed)
+            followed.last = values
+        for name, column in columns.items():
+            for index, _ in column:
+                instance = self._instances[index]
+                if not model_fields.is_key(instance, name):
+                    self._followed[index].last[name] = model_fields.read_field(instance, name, self._django)
 
     def _list_changes(self) -> Iterator[tuple[int, Any, str, object, bool]]:
         """Yield the fields that have changed, and the generated defaults that the step has inserted."""
@@ -184,7 +219,7 @@ class NewInstances:
             names, loaded = get_names(instance._meta), vars(instance)
             is_inserted = before[ADDING] and not instance._state.adding
             for name, value in model_fields.read_fields(instance, self._django).items():
-                is_same = value is before[name] or _is_equal(value, before[name])
+                is_same = model_fields.is_equal(value, before[name])
                 if not is_same or (is_inserted and name in names.generated and name not in names.keys):
                     yield (
                         index,
@@ -222,23 +257,9 @@ class NewInstances:
     def _has_saved(self, index: int) -> bool:
         return self._followed[index].saves > self._saves[index]
 
-    def _dump(self) -> object:
-        text = self._record.dumps()
-        if is_encrypted(self._attempt.job.input):
-            return encrypt(text.encode(), self._attempt.services.options.encryption_keys)
-        return text
-
-    def _load(self, stored: Any) -> InstanceFields | None:
-        if not is_encrypted(stored):
-            return InstanceFields.loads(stored) if stored else None
-        try:
-            return InstanceFields.loads(decrypt(stored, self._attempt.services.options.encryption_keys))
-        except InvalidInput:  # The key has been retired.
-            return None
-
     def restore_generated_keys(self, header: Header) -> bool:
         """Give the instances the keys that they had in the recorded call. Return false if anything else differs."""
-        record = self._load(header.instances)
+        record = self._given.load(header.instances)
         if record is None or not record.keys:
             return False
         if (record.models, record.data) != (self._record.models, self._record.data):
@@ -277,12 +298,13 @@ class NewInstances:
         """Set the fields as the recorded call did, or warn that they are lost."""
         if header is None or header.instances is None:  # An earlier release made the record.
             return
-        record = self._load(header.instances)
+        record = self._given.load(header.instances)
         if record is None:
             self._warn(self._step, "could not record their keys and fields")
         elif self._matches(record):
             self._set_keys(record)
-            restoration = Restoration(record, self._instances, self._followed, self._django)
+            is_newer = partial(self._is_newer, header.call or self._step)
+            restoration = Restoration(record, self._instances, self._followed, self._django, is_newer)
             is_in_loop = bool(find_running_loop())
             if restoration.start(self._step, is_async=is_in_loop or self._attempt.run.definition.is_async):
                 if is_in_loop:
@@ -291,6 +313,40 @@ class NewInstances:
                     self._finish_restoring(restoration)
         elif record.changes:
             self._warn(self._step, "a later run passed other instances, or passed them in another order")
+
+    def _is_newer(self, call: str, index: int, name: str, value: object, stored: str) -> bool:
+        """Return whether the job did not give a field the row's value after ``call`` set it to ``value``."""
+        given = self._given.index
+        if given.is_given_after(call, (*self._followed[index].origin, name), stored):
+            return False
+        is_given = given.earlier.is_given(
+            given.positions[call], name, value, stored, self._list_holders(index)
+        )
+        if not is_given:
+            self._given.note_loss(self._step, name, is_doubtful=is_given is None)
+        return not is_given
+
+    def _list_holders(self, index: int) -> list[tuple[Hashable, ...]]:
+        """Return how the records of earlier releases would refer to an instance: as this call does, or on its own."""
+        instance = self._instances[index]
+        here = Place(self._record.models, self._record.data, index)
+        alone = Place(fingerprint(instance._meta.model_name), fingerprint(self._followed[index].identity), 0)
+        return [
+            (fingerprint(instance),),
+            (self._holders.get(id(instance)), here),
+            (None, here),
+            (None, alone),
+        ]
+
+    @cached_property
+    def _holders(self) -> dict[int, str]:
+        """The fingerprint of the argument that holds each instance."""
+        holders: dict[int, str] = {}
+        for parameter, argument in self._arguments.items():
+            holders |= dict.fromkeys(
+                map(id, argument.instances), fingerprint_argument(parameter, argument.value)
+            )
+        return holders
 
     def _matches(self, record: InstanceFields) -> bool:
         """Return whether each instance is certain to get its own values. A list may have been made from a set."""
@@ -317,14 +373,6 @@ class NewInstances:
     def _warn(self, step: str, reason: str) -> None:
         problem = f"Step {step!r} changed new model instances, but {reason}. A replay has lost the change."
         self._attempt.calls.steps.divergences.warn(problem, _CURE)
-
-
-def _is_equal(first: Any, second: Any) -> bool:
-    try:
-        # Comparing arrays gives an array.
-        return type(first) is type(second) and (first == second) is True
-    except Exception:
-        return False
 
 
 def _encode_keys(values: list[tuple[int, object]]) -> Ranges | None:

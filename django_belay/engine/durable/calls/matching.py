@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
 
 from django_belay.engine.durable.arguments.argument_checks import LostChange
+from django_belay.engine.durable.arguments.given_values import GivenValues
 from django_belay.engine.durable.arguments.restoration import Followed
 from django_belay.engine.durable.arguments.streams import SkippedStreams
 from django_belay.engine.durable.calls import path_checks
@@ -124,6 +125,7 @@ class Calls:
         effects: The run's side effects, once it has needed them.
         undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         followed: The new model instances that steps have received, by their ``_state``.
+        given: The values that the job has given to their fields, once there is such an instance.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         step_positions: The steps of earlier runs by position, once ``next_call_was()`` has needed them.
         is_polling: Whether the job's own code has snoozed it.
@@ -158,6 +160,7 @@ class Calls:
         self.skipped_streams = SkippedStreams()
         self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, tuple[Any, Any]]] = {}
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
+        self.given: GivenValues | None = None
         self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
         self.step_positions: StepPositions | None = None
@@ -274,6 +277,8 @@ class Calls:
             elif isinstance(error, Exception) and not self._run.definition.extension:
                 path_checks.check_error(self, error, self._run.definition.options.give_up_on)
             self.backoffs.end(error, parked_on)
+        if self.given:
+            self.given.end(error)
         self._save_divergences()
 
     def _end_returned(self) -> None:
