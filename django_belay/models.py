@@ -182,7 +182,7 @@ class JobQuerySet(ReadOnlyQuerySet):
         return self.filter(state="paused")
 
     def mismatched(self) -> Self:
-        """Return the jobs that are frozen because their code doesn't match their step history."""
+        """Return the jobs that a worker froze, because of a mismatch with their step history or an error."""
         return self.filter(state="paused", await_scope__startswith=MISMATCH_SCOPE)
 
     def succeeded(self) -> JobQuerySet:

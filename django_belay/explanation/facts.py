@@ -26,7 +26,7 @@ from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.problems.metrics import Worker
-from django_belay.queries.mismatches import is_mismatched
+from django_belay.queries.mismatches import is_frozen_by_accident, is_mismatched
 from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import DECLARED, list_compensations
@@ -172,7 +172,8 @@ class JobFacts:
     @property
     def is_stopped_by_gap(self) -> bool:
         """Whether the job has left a step history that a restore of the journal made incomplete."""
-        return (is_mismatched(self.job) or has_error(self.job, *MISMATCHES)) and GAP in self.record_names
+        is_frozen = is_mismatched(self.job) and not is_frozen_by_accident(self.job)
+        return (is_frozen or has_error(self.job, *MISMATCHES)) and GAP in self.record_names
 
     @cached_property
     def descendant_with_gap(self) -> Job | None:

@@ -1,12 +1,12 @@
-"""Explain a job that is frozen because its code doesn't match its step history."""
+"""Explain a job that is frozen because its code doesn't match its step history, or by an accident."""
 
 from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
 from django_belay.contract.outcome import DIFFERENCE
-from django_belay.problems.mismatches import describe_held_up
-from django_belay.queries.mismatches import HeldUp, count_held_up
+from django_belay.problems.mismatches import describe_give_up_on, describe_held_up
+from django_belay.queries.mismatches import HeldUp, count_held_up, is_frozen_by_accident
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error
@@ -19,17 +19,23 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
     held_up = count_held_up(facts.jobs, facts.jobs.filter(pk=job.pk)).get(
         (job.kind, job.await_scope), HeldUp()
     )
-    sentences = [
-        style.text(str(get_last_error(job).get(DIFFERENCE, ""))),
-        describe_held_up(held_up),
-        _(
+    sentences = [style.text(str(get_last_error(job).get(DIFFERENCE, ""))), describe_held_up(held_up)]
+    if is_frozen_by_accident(job):
+        condition = "Once you have fixed the cause"
+        sentences.append(_("Fix the cause, and then unfreeze the job. It resumes with new attempts."))
+        if facts.failed_descendants:
+            sentences.append(_("It then retries the failed child jobs that it waits for."))
+        sentences.append(describe_give_up_on())
+    else:
+        condition = "Once you have rolled back or fixed the code"
+        text = _(
             "Roll back or fix the code, and then unfreeze the job. If it still doesn't match, it is frozen again."
-        ),
-    ]
+        )
+        sentences.append(text)
     if facts.compensations:
         sentences.append(_("Cancelling it runs its compensations."))
     suggestions = [
-        Suggestion("unfreeze", job, condition="Once you have rolled back or fixed the code"),
+        Suggestion("unfreeze", job, condition=condition),
         Suggestion("cancel", job, condition="If the job must not continue"),
     ]
     return Advice(suggestions, list(filter(None, sentences)))

@@ -14,7 +14,7 @@ from django_belay._api.formatting import format_number
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import STATES
-from django_belay.queries.mismatches import is_mismatched
+from django_belay.queries.mismatches import is_frozen_by_accident, is_mismatched
 from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY, STOPPED
@@ -213,6 +213,9 @@ class StatusSummary:
     def _paused(self) -> Iterator[str]:
         if self.facts.is_stopped_by_gap:
             yield _("Frozen because its step history is incomplete.")
+            return
+        if is_frozen_by_accident(self.job):
+            yield _("Frozen instead of failed, because it has work to undo.")
             return
         if is_mismatched(self.job):
             yield _("Frozen because its code doesn't match its step history.")

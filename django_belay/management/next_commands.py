@@ -83,7 +83,10 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
                 f"belay_jobs list --workflow {processes.quote(str(job.workflow_id))}",
             )
         case "unfreeze" if is_mismatched(job):
-            yield "Resume it, and the jobs of its kind that a mismatch froze.", format_command(job.kind)
+            yield (
+                "Resume it, and the jobs of its kind that a mismatch or an error froze.",
+                format_command(job.kind),
+            )
             yield "Resume only this job.", f"belay_jobs unfreeze {job.pk}"
         case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
             yield from _list_retry(suggestion)

@@ -1,17 +1,19 @@
-"""Report the jobs that are frozen because their code doesn't match their step history."""
+"""Report the jobs that are frozen because their code doesn't match their step history, or by an accident."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from datetime import datetime
 
 from django.db.models import Count, Exists, Max, Min, OuterRef, Q
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
+from django_belay._api.timezones import to_aware
 from django_belay._platform import processes
-from django_belay.contract.outcome import DIFFERENCE, MISMATCH_SCOPE
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, MISMATCH_SCOPE
 from django_belay.failures import stored_jobs
 from django_belay.models import Step
 from django_belay.problems.base import Link, Problem, format_name
@@ -23,7 +25,7 @@ from django_belay.utils.printable import printable
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class MismatchGroup:
-    """The frozen jobs of one kind that have the same first difference, and therefore the same ``await_scope``."""
+    """The frozen jobs of one kind that have the same difference or accident, and therefore the same ``await_scope``."""
 
     kind: str
     scope: str
@@ -33,6 +35,8 @@ class MismatchGroup:
     held_up: HeldUp
     #: How many of them a restore of the journal may have left with an incomplete step history.
     restored: int = 0
+    is_accident: bool = False
+    last_frozen: datetime | None = None
 
 
 def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
@@ -43,11 +47,16 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
     frozen = jobs.mismatched().filter(queue__in=queues)
     totals = frozen.values_list("kind", "await_scope")
     restored = Count("pk", filter=Q(Exists(Step.objects.filter(job_id=OuterRef("pk"), name=GAP))))
-    rows = list(totals.annotate(Count("pk"), Min("pk"), Min("queue"), Max("queue"), restored=restored))
+    columns = Count("pk"), Min("pk"), Min("queue"), Max("queue"), Max("ready_at")  # A freeze sets the last.
+    rows = list(totals.annotate(*columns, restored=restored))
     if not rows:
         return []
     examples = jobs.filter(pk__in=[row[3] for row in rows])
-    differences = dict(examples.values_list("pk", LastError("errors", part=DIFFERENCE)))
+    causes = examples.values_list(
+        "pk", LastError("errors", part=DIFFERENCE), LastError("errors", part=ACCIDENT)
+    )
+    differences = {pk: difference for pk, difference, _accident in causes}
+    accidents = {pk for pk, _difference, accident in causes if accident}
     held_up = count_held_up(jobs, frozen)
     groups = (
         MismatchGroup(
@@ -58,8 +67,10 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
             queue=first_queue if first_queue == last_queue else None,
             held_up=held_up.get((kind, scope), HeldUp()),
             restored=restored_count,
+            is_accident=job_id in accidents,
+            last_frozen=last_frozen and to_aware(last_frozen),
         )
-        for kind, scope, count, job_id, first_queue, last_queue, restored_count in rows
+        for kind, scope, count, job_id, first_queue, last_queue, last_frozen, restored_count in rows
     )
     return sorted(groups, key=lambda group: (-group.count, group.kind, group.scope))
 
@@ -71,10 +82,17 @@ def describe_group(group: MismatchGroup) -> Problem:
         "%(count)s %(kind)s jobs are frozen because their code doesn't match their step history.",
         group.count,
     )
-    advice = _("Roll back or fix the code, and then run: %(command)s") % {
-        "command": printable(format_command(group.kind))
-    }
-    if group.restored == group.count:
+    command = {"command": printable(format_command(group.kind))}
+    advice = _("Roll back or fix the code, and then run: %(command)s") % command
+    if group.is_accident:
+        summary = ngettext(
+            "%(count)s %(kind)s job is frozen instead of failed, because it has work to undo.",
+            "%(count)s %(kind)s jobs are frozen instead of failed, because they have work to undo.",
+            group.count,
+        )
+        advice = _("Fix the cause, and then run: %(command)s") % command
+        advice = f"{advice} ({describe_give_up_on()})"
+    elif group.restored == group.count:
         summary = ngettext(
             "%(count)s %(kind)s job is frozen because a restore of the journal left its step history incomplete.",
             "%(count)s %(kind)s jobs are frozen because a restore of the journal left their step history incomplete.",
@@ -90,7 +108,14 @@ def describe_group(group: MismatchGroup) -> Problem:
     query = {"state": "mismatched", "kind": group.kind, "await_scope": group.scope}
     key = f"mismatch:{group.kind}:{group.scope.removeprefix(MISMATCH_SCOPE)}"
     link = Link(_("View jobs"), "job_changelist", query=query)
-    return Problem(key, "warning", " ".join(filter(None, sentences)), (link,), group.queue)
+    text = " ".join(filter(None, sentences))
+    return Problem(key, "warning", text, (link,), group.queue, last_incident=group.last_frozen)
+
+
+def describe_give_up_on() -> str:
+    return _(
+        "An expected error belongs in the job’s give_up_on, so that it fails the job and undoes its work."
+    )
 
 
 def format_command(kind: str) -> str:

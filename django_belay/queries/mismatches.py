@@ -1,4 +1,4 @@
-"""Find the jobs that wait for jobs that a mismatch has frozen."""
+"""Find the jobs that wait for jobs that a mismatch or an accident has frozen."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from django.db.models import Count
 
 from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.queries.last_error import ColumnFunc
+from django_belay.records.unfreezing import has_accident
 
 #: The most frozen jobs to read, and the most members of their workflows.
 MAX_EXAMINED: Final = 5_000
@@ -40,8 +41,13 @@ class HeldUp(NamedTuple):
 
 
 def is_mismatched(job: Any) -> bool:
-    """Return whether a mismatch has frozen a model instance or a row."""
+    """Return whether a mismatch or an accident has frozen a model instance or a row."""
     return job.state == "paused" and (job.await_scope or "").startswith(MISMATCH_SCOPE)
+
+
+def is_frozen_by_accident(job: Any) -> bool:
+    """Return whether ``FREEZE_ON_ERROR`` has frozen a model instance or a row."""
+    return is_mismatched(job) and has_accident(job)
 
 
 def count_held_up(jobs: Any, frozen: Any) -> dict[tuple[str, str], HeldUp]:

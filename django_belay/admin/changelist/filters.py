@@ -106,7 +106,7 @@ class StateFilter(ChoiceFilter):
             ("retrying", pgettext_lazy("jobs", "retrying")),
             ("failing", pgettext_lazy("jobs", "failed or retrying")),
             ("unresolved", pgettext_lazy("jobs", "failed, not dismissed")),
-            ("mismatched", pgettext_lazy("jobs", "frozen by a mismatch")),
+            ("mismatched", pgettext_lazy("jobs", "frozen by a mismatch or an error")),
             ("unfinished", pgettext_lazy("jobs", "unfinished")),
         ]
 

@@ -411,7 +411,7 @@ def _add_filters(parser: CommandParser) -> None:
     parser.add_argument(
         "--mismatched",
         action="store_true",
-        help="Only jobs that are frozen because their code doesn't match their step history.",
+        help="Only jobs that a worker froze, because of a mismatch with their step history or an error.",
     )
     parser.add_argument("--workflow", type=clean, metavar="ID", help="Only jobs in this workflow.")
     parser.add_argument(

@@ -1,0 +1,84 @@
+"""The problem, the job's page and ``belay_jobs show`` explain a job that an accident froze."""
+
+import html
+import re
+
+from django.urls import reverse
+
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.problems import find_problems
+from django_belay.testing import drain
+from tests.admin.helpers import act, confirm, page_text
+from tests.integration.api import accidents, programs
+from tests.integration.api.accidents import belay_jobs, charge, down, run, ship
+from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
+from tests.integration.api.programs import deploy, done
+
+clock, outage = programs.clock, accidents.outage
+
+COMMAND = "belay_jobs unfreeze --mismatched --kind programs.main"
+
+
+def list_frozen_problems():
+    wait_for_index()
+    return [problem for problem in find_problems() if problem.key.startswith("mismatch:")]
+
+
+def calls_child(ctx):
+    charge()
+    ctx.call(deploy(lambda: ship(), "programs.child"))
+
+
+def test_problem_groups_jobs_by_cause_and_has_none_of_their_data(clock):
+    def names_steps(ctx):
+        charge()
+        ctx.step(f"ship to Jane Doe {ctx.id}", lambda: {}[f"Jane Doe {ctx.id}"])
+
+    for function in (accidents.buy, names_steps, calls_child):
+        run(function)
+        run(function)
+    problems = list_frozen_problems()
+    causes = (
+        "A child job failed with ConnectionError.",
+        "It raised KeyError.",
+        "Step 'ship' raised ConnectionError.",
+    )
+    assert sorted(problem.text for problem in problems) == [
+        f"2 programs.main jobs are frozen instead of failed, because they have work to undo. {cause} "
+        f"Fix the cause, and then run: {COMMAND} (An expected error belongs in the job’s give_up_on, so that it "
+        "fails the job and undoes its work.)"
+        for cause in causes
+    ]
+    assert max(problem.last_incident for problem in problems) == clock.now()
+
+
+def test_link_of_the_problem_resumes_the_group_and_its_children(admin_client):
+    group = [run(calls_child), run(calls_child)]
+    wait_for_index()
+    overview = admin_client.get(reverse("admin:belay_overview")).content.decode()
+    query = html.unescape(re.search(r'\?(state=mismatched[^"]*)"', overview)[1])
+    down.clear()
+    assert confirm(admin_client, "unfreeze", act(admin_client, "unfreeze", query=query)) == [
+        "2 jobs were unfrozen."
+    ]
+    drain()
+    assert ([one.refresh().state for one in group], done.count("ship")) == (["succeeded"] * 2, 2)
+    assert list_frozen_problems() == []
+
+
+def test_page_and_command_say_what_happened_and_what_to_do(admin_client):
+    handle = run(calls_child)
+    shown = belay_jobs("show", handle.id)
+    page = html.unescape(page_text(admin_client.get(reverse("admin:belay_job_change", args=[handle.id]))))
+    sentences = (
+        "Frozen instead of failed, because it has work to undo.",
+        "A child job failed with ConnectionError.",
+        "Fix the cause, and then unfreeze the job.",
+        "It then retries the failed child jobs that it waits for.",
+        "An expected error belongs in the job’s give_up_on",
+        "Cancelling it runs its compensations.",
+    )
+    for text in (shown, page):
+        assert re.search(".*".join(map(re.escape, sentences)), " ".join(text.split())), text
+        assert "doesn't match" not in text
+    assert re.search(r"manage\.py (belay_jobs .*)", shown)[1] == COMMAND
