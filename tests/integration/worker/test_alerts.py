@@ -188,6 +188,14 @@ def test_each_group_of_frozen_jobs_is_announced_after_retries_were(cluster):
         assert difference in sent[-1].text
 
 
+def test_old_frozen_job_does_not_hide_the_next_of_its_group(cluster):
+    for gap, expected in [(0, 1), (50, 0), (50, 0), (70, 1)]:
+        cluster.clock.advance(timedelta(minutes=gap))
+        cluster.freeze("It called 'a'.")
+        assert len(cluster.run(90)) == expected
+    assert "4 shop.payout jobs are frozen" in sent[-1].text
+
+
 def test_old_divergence_does_not_hide_the_next(cluster):
     for job_id, gap, expected in [(1, 0, 1), (2, 50, 0), (3, 50, 0), (4, 70, 1)]:
         cluster.clock.advance(timedelta(minutes=gap))
