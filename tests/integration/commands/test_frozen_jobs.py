@@ -85,6 +85,14 @@ def test_unfrozen_job_is_not_retrying_until_it_fails_again():
     assert (handle.refresh().state, while_running) == ("succeeded", [[]])
 
 
+def test_job_that_an_error_froze_is_not_retrying_once_unfrozen():
+    handle = deploy(lambda ctx: [mismatches.charge(), 1 / 0], max_attempts=6, freeze_on_error=True).enqueue()
+    mismatches.run_all()
+    assert handle.refresh().state == "paused"
+    handle.unfreeze()
+    assert list_failing() == []
+
+
 def test_job_that_an_operator_froze_during_its_retries_is_still_retrying(clock):
     handle = deploy(lambda ctx: [do("a"), 1 / 0], max_attempts=9).enqueue()
     for _ in range(3):

@@ -245,7 +245,8 @@ class Calls:
         handlers.check_retry(self, error)
         if self.is_recorded(error):
             handled = handlers.describe(self, error)
-            advice = f"Its exception handler {handled.action}. {handled.advise(self._run.job.id)}"
+            advice = handled.advise(self._run.job.id, list(self.steps.history.steps.values()))
+            advice = f"Its exception handler {handled.action}. {advice}"
             notes = vars(error).setdefault("__notes__", [])  # It may be frozen.
             notes += [RECORDED_FAILURE, advice, RETRY_HINT]
 

@@ -14,6 +14,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup.scheduling import enqueue_cleanups
 from django_belay.engine.run import Halt
 from django_belay.exceptions import Cancel, JobNotFound
+from django_belay.records.final_work import advise_fork
 from django_belay.records.lines import get_serial_key
 from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
 from django_belay.records.reserved import CHILD, STOPPED
@@ -79,9 +80,11 @@ def _iter_obstacles(attempt: Attempt, original: Original) -> Iterator[Job]:
         yield from _iter_cleanups(attempt, member)
     yield from _iter_shared_cleanups(attempt, job)
     if original.may_have_undone(attempt.services.storage.get_steps(job.id), attempt.steps.history.steps):
+        advice = "Fork this job from the first step that was undone."
+        advice = advise_fork(attempt.job.id, attempt.steps.history.steps.values(), advice)
         raise Halt(
             f"Job {job.id} reached a cleanup or a call of ctx.on_abort() while it was being replaced, so it may "
-            "have undone work that this fork has kept. Fork this job from the first step that was undone.",
+            f"have undone work that this fork has kept. {advice}",
             "It is a fork, and its original may have undone work that it has kept.",
         )
 
