@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
-from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint
+from django_belay.engine.durable.arguments.model_fields import hash_recorded
 from django_belay.records.instance_fields import OMITTED, InstanceFields, decode_ranges
 from django_belay.records.step_history import Header
 
@@ -29,10 +29,6 @@ class Place(NamedTuple):
     number: int
 
 
-def _hash(value: object) -> str:
-    return fingerprint(describe(value) if isinstance(value, dict | list) else value)
-
-
 class EarlierValues:
     def __init__(self) -> None:
         self._changes: defaultdict[Hashable, list[_Change]] = defaultdict(list)
@@ -44,7 +40,7 @@ class EarlierValues:
             column = [(index, value) for index, value in decode_ranges(ranges) if value is not OMITTED]
             before = dict(decode_ranges(record.before.get(name, [])))
             for index, value in column:
-                change = _Change(position, before.get(index), _hash(value))
+                change = _Change(position, before.get(index), hash_recorded(value))
                 self._latest[name, change.after] = position
                 for holder in holders:
                     self._changes[name, holder, Place(record.models, record.data, index)].append(change)
@@ -66,7 +62,7 @@ class EarlierValues:
         later = sorted(
             (change for change in changes if change.position > position), key=lambda one: one.position
         )
-        given = {_hash(value)}
+        given = {hash_recorded(value)}
         for change in later:
             if change.before is None or change.before in given:  # Otherwise it may have replaced newer data.
                 given.add(change.after)

@@ -212,6 +212,16 @@ def test_value_that_the_job_gave_in_another_way_is_not_newer_data(shipment):
     check_shipment(shipment)
 
 
+def test_value_that_the_same_step_gave_is_not_newer_data(release):
+    def main(ctx):
+        sale = reserve()
+        ctx.sleep("packing", 1)
+        update(sale, status="shipped")
+        ctx.sleep("delivery", 1)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved"] * 3, "")
+
+
 def test_given_values_of_an_encrypted_job_are_encrypted():
     with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
         check_shipment("code", encrypted=True)

@@ -103,6 +103,11 @@ def hash_field(instance: Any, name: str, value: object) -> str:
     return hashed
 
 
+def hash_recorded(value: object) -> str:
+    """Return what ``hash_field()`` does for a field that has a value from a record."""
+    return fingerprint(describe(value) if isinstance(value, dict | list) else value)
+
+
 def set_field(instance: Any, name: str, value: object) -> None:
     if name == ADDING:
         instance._state.adding = value

@@ -191,7 +191,8 @@ class Restoration:
             for name, (value, before) in list(self._to_compare[index].items()):
                 stored = self._hash(row, name)
                 is_from_row = name not in vars(instance) or stored == self._hash(instance, name)
-                if is_from_row and stored != before and self._is_newer(index, name, value, stored):
+                is_known = stored in (before, model_fields.hash_recorded(value))
+                if is_from_row and not is_known and self._is_newer(index, name, value, stored):
                     self._followed[index].newer[name] = stored
                     del self._to_compare[index][name]
         for index, values in self._to_compare.items():
