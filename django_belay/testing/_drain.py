@@ -200,6 +200,7 @@ class _Drain:
         self._storage = storage
         self._runs: list[DrainedRun] = []
         self._is_nested = False
+        self._last_accident: DrainedRun | None = None
         self._rounds = 0
         self._interrupt, self._interruptions = interrupt, Interruptions()
         self._error: BaseException | None = None
@@ -315,11 +316,11 @@ class _Drain:
                 error=self._error,
             )
         )
-        for run in self._runs[first:-1]:
-            self._raise_if_needed(run)
         # A job that waits for the result of a frozen one would wait forever, so then the test gets the error.
-        is_accident = isinstance(outcome, Frozen) and ACCIDENT in outcome.error
-        self._raise_if_needed(self._runs[-1], may_freeze=is_accident and not self._is_nested)
+        if isinstance(outcome, Frozen) and ACCIDENT in outcome.error and not self._is_nested:
+            self._last_accident = self._runs[-1]
+        for run in self._runs[first:]:
+            self._raise_if_needed(run)
 
     def _execute(self, job: Job, now: datetime) -> bool:
         """Run a job, and return whether its outcome was stored."""
@@ -377,10 +378,10 @@ class _Drain:
         if not isinstance(error, Interrupt):
             self._error = error
 
-    def _raise_if_needed(self, run: DrainedRun, *, may_freeze: bool = False) -> None:
+    def _raise_if_needed(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
             raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
-        if run.outcome == "frozen" and run.error is not None and not may_freeze:
+        if run.outcome == "frozen" and run.error is not None and run is not self._last_accident:
             raise run.error  # In production, an alert would report it.
         must_raise = self._raise_failures or (self._interrupt and isinstance(run.error, StepMismatch))
         if must_raise and run.outcome in _FAILURES and run.error is not None:
