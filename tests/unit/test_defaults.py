@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
@@ -12,6 +13,7 @@ from django.test import override_settings
 
 from django_belay import conf
 from django_belay.conf._defaults import TABLES
+from django_belay.problems.alerts import watch_problems
 from django_belay.testing import override_belay
 
 ADMINS = [("Ada", "ada@example.org")]
@@ -135,6 +137,22 @@ def test_default_alerts_need_admins_and_warn_only_for_a_deployment() -> None:
             assert find_alert_warnings(deploy=True) == {}
     with override_belay(ALERTS=False):
         assert find_alert_warnings(deploy=True) == {}
+
+
+@override_settings(BELAY={"DEFAULTS": "1.4"}, ADMINS=[])
+def test_worker_does_not_look_for_problems_without_admins() -> None:
+    before = set(threading.enumerate())
+    with watch_problems(None):  # type: ignore[arg-type]
+        assert set(threading.enumerate()) <= before
+
+
+@pytest.mark.parametrize("admins", [[], ADMINS])
+def test_defaults_add_no_message_to_check(admins: list[Any]) -> None:
+    def check(**belay: Any) -> list[str]:
+        with override_settings(BELAY=belay, ADMINS=admins, ALLOWED_HOSTS=[]):
+            return sorted(map(str, run_checks(tags=["belay"])))
+
+    assert check(DEFAULTS="1.4") == check()
 
 
 @pytest.mark.parametrize("deploy", [False, True])
