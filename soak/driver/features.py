@@ -107,12 +107,25 @@ def get_named(effects: list[Effect], verb: str) -> list[str]:
     return [effect.step.partition(" ")[2] for effect in effects if effect.step.startswith(f"{verb} ")]
 
 
+def _get_last_error(job: Job) -> str:
+    return str(job.errors[-1].get("error", job.errors[-1])) if job.errors else ""
+
+
+def _had_to_stop_early(job: Job) -> bool:
+    """Return whether a trip's cleanup job failed because a fault stopped the trip between two of its calls.
+
+    The engine can't know that the handler undid everything then, so it reports the job. ``_cleanup()`` checks that.
+    """
+    is_failed = (job.kind, job.state) == ("$cleanup:Soak.Trip", "failed")
+    return is_failed and "its cleanup had to stop before that call" in _get_last_error(job)
+
+
 def _outcomes(snapshot: Snapshot) -> Findings:
     """Check that every job succeeded, unless it is meant to end in another state."""
     return len(snapshot.jobs), [
-        f"job {job.id} ({job.kind}) is {job.state}: {job.errors[-1:]!r:.200}"
+        f"job {job.id} ({job.kind}) is {job.state}: {_get_last_error(job):.300}"
         for job in snapshot.jobs.values()
-        if job.state != OTHER_OUTCOMES.get(job.kind, "succeeded")
+        if job.state != OTHER_OUTCOMES.get(job.kind, "succeeded") and not _had_to_stop_early(job)
     ]
 
 

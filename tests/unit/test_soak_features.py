@@ -89,10 +89,23 @@ def test_valid_data_passes_the_checks_of_both_workloads() -> None:
     assert find_failures(add_feature_jobs(valid_snapshot())) == set()
 
 
+def test_cleanup_that_had_to_stop_early_may_fail_only_if_it_undid_everything() -> None:
+    snapshot = add_feature_jobs(valid_snapshot())
+    error = "It was cancelled in the code after 'book 0', so its cleanup had to stop before that call."
+    change("$cleanup:Soak.Trip", state="failed", errors=[{"error": error}])(snapshot)
+    assert find_failures(snapshot) == set()
+    add_effect("Soak.Trip", "book 1", index=1)(snapshot)
+    assert find_failures(snapshot) == {"cleanup-parked"}
+
+
 @pytest.mark.parametrize(
     ("check", "corrupt"),
     [
         ("feature-outcomes", change("Soak.Half", state="awaiting")),
+        (
+            "feature-outcomes",
+            change("$cleanup:Soak.Trip", state="failed", errors=[{"error": "It diverged."}]),
+        ),
         ("feature-outcomes", change("Soak.Trip", state="succeeded")),
         ("races", add_effect("Soak.Race", "saw signal")),
         ("races", add_effect("Soak.Race", "after child")),
