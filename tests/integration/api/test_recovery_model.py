@@ -75,7 +75,7 @@ def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
 @pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate, seed, monkeypatch):
     # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
-    monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run: None)
+    monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run, **options: None)
     monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)  # The shop creates all its tasks before one runs.
     with override_belay(STRICT_REPLAY="freeze", RATES=shop.RATES):
         simulate(DeploymentSimulation, seed)

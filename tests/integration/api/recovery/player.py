@@ -60,7 +60,7 @@ class Player:
 
         # As in test_recovery_model.py.
         _drain.storage_for_drain, sync.CurrentThreadExecutor = get_mortal_storage, LockstepExecutor
-        _drain._Drain._raise_if_needed = lambda drain, run: None
+        _drain._Drain._raise_if_needed = lambda drain, run, **options: None
         step_call.TASK_DELAY_S = 0
         self._journal, self._workers, self._tables = directory / "journal", {}, None
 
