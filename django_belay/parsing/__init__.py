@@ -61,6 +61,8 @@ _UNITS = {
 _MAX_LENGTH = 100
 _PART = re.compile(r"([\d.][\d.,_]*)\s*([a-z]+)[\s,]*", re.I)
 _PER = re.compile(r"/|\bper\b", re.I)
+# The period of one rate, and the number of the next.
+_BETWEEN_RATES = re.compile(r"(.{1,40}?)(?:[\s,;+&|]|\band\b){1,10}(\d[\d,._]*)", re.I)
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _RELATIVE = re.compile(
     r"(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?", re.I | re.S
@@ -261,6 +263,12 @@ def parse_rate(text: str) -> tuple[int, int]:
     A number below 1 means one unit in a longer period, which is rounded up to whole seconds.
     """
     parts = _PER.split(text)
+    if rates := _split_rates(parts):
+        listed = ", ".join(f'"{rate}"' for rate in rates)
+        raise _invalid(
+            text,
+            f'has several rates. Write [{listed}] in BELAY["RATES"], for a step. A queue has only one rate.',
+        )
     if len(parts) != 2 or not all(map(clean, parts)):
         raise _invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
     if "." in parts[0] and not _ONE_GROUP.fullmatch(clean(parts[0])):
@@ -273,7 +281,33 @@ def parse_rate(text: str) -> tuple[int, int]:
                 f"{number.numerator}/{number.denominator * period_s}s",
             )
             raise _invalid(text, f"must have a whole number, or one below 1. Write {lower} or {exact}.")
-    return parse_integer(parts[0], minimum=0), parse_period(parts[1])
+    try:
+        return parse_integer(parts[0], minimum=0), parse_period(parts[1])
+    except ParseError as error:
+        raise ParseError(f"{error} Write a rate such as 100/m, 10/s or 100/30s.") from None
+
+
+def _split_rates(parts: list[str]) -> list[str]:
+    """Return the rates of a text such as ``3/s, 60/h``, given its parts around the slashes, if it has several."""
+    numbers, periods = [parts[0]], []
+    for part in parts[1:-1]:
+        match = _BETWEEN_RATES.fullmatch(clean(part))
+        if match is None:
+            return []
+        periods.append(match[1])
+        numbers.append(match[2])
+    if not periods:
+        return []
+    rates = [
+        f"{clean(number)}/{clean(period)}"
+        for number, period in zip(numbers, [*periods, parts[-1]], strict=True)
+    ]
+    try:
+        for rate in rates:
+            parse_rate(rate)
+    except ParseError:
+        return []
+    return rates
 
 
 def parse_period(text: str) -> int:
