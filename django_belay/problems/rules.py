@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, timedelta
 from typing import Any, Final
 
@@ -71,7 +71,10 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _storage,
     )
     problems = [problem for rule in rules for problem in rule(metrics)]
-    return metrics, sorted(problems, key=lambda problem: problem.level != "error")
+    # A full disk goes first, because it causes other problems.
+    return metrics, sorted(
+        problems, key=lambda problem: (problem.level != "error", problem.key != "disk-space")
+    )
 
 
 def describe_outage(error: Exception) -> Problem:
@@ -112,10 +115,16 @@ def _workers(metrics: Metrics) -> Iterator[Problem]:
 
 
 def _stuck(worker: Worker, metrics: Metrics) -> Problem:
-    text = _(
-        "Worker %(worker)s is running but has not claimed jobs for %(duration)s. Restart it. Other workers "
-        "will take over its jobs when their leases expire."
-    )
+    if _is_low_on_space(metrics.storage):
+        text = _(
+            "Worker %(worker)s is running but has not claimed jobs for %(duration)s. Free up disk space for the "
+            "journal. Until then, don't stop the worker, because it may hold results that it could not write."
+        )
+    else:
+        text = _(
+            "Worker %(worker)s is running but has not claimed jobs for %(duration)s. Restart it. Other workers "
+            "will take over its jobs when their leases expire."
+        )
     since = worker.node.claimed_at or worker.node.started_at
     message = text % {
         "worker": _name(worker.node.incarnation),
@@ -483,6 +492,11 @@ def _describe_dead_rows(stats: dict[str, Any]) -> str:
     return f"{text % {'count': count, 'holder': describe_snapshot(stats)}} {describe_release(stats)}"
 
 
+def _is_low_on_space(stats: Mapping[str, Any]) -> bool:
+    """Return whether the journal's disk is nearly full. PostgreSQL doesn't report its free space."""
+    return bool(stats.get("room_bytes", LOW_SPACE_BYTES) < LOW_SPACE_BYTES)
+
+
 def _journal(stats: dict[str, Any]) -> Iterator[Problem]:
     if count := stats.get("restored_jobs"):
         text = _(
@@ -493,7 +507,7 @@ def _journal(stats: dict[str, Any]) -> Iterator[Problem]:
     if count := stats.get("rejected_writes"):
         text = _("The journal rejected committed writes (%(count)s affected). Run belay_journal rejected.")
         yield Problem("rejected-writes", "warning", text % {"count": format_number(count)})
-    if stats["room_bytes"] < LOW_SPACE_BYTES:
+    if _is_low_on_space(stats):
         text = _("The journal will reject writes after another %(size)s. Free up disk space.")
         yield Problem("disk-space", "error", text % {"size": filesizeformat(stats["room_bytes"])})
     for option, usage in stats.get("budgets", {}).items():  # An older owner doesn't report budgets.

@@ -72,6 +72,17 @@ def test_stuck_worker_is_not_also_absent():
     assert found() == {"stuck:web-1:1": "error", "unserved:forgotten": "error"}
 
 
+def test_full_disk_comes_first_and_brings_no_advice_to_restart(monkeypatch):
+    if conf.get().backend == conf.POSTGRES:
+        pytest.skip("PostgreSQL doesn't report its free space.")
+    send_heartbeat(claimed_ago=600)
+    assert "Restart it" in texts()
+    monkeypatch.setattr("django_belay.problems.rules.LOW_SPACE_BYTES", 2**62)
+    assert list(found()) == ["disk-space", "stuck:web-1:1"]
+    assert "don't stop the worker" in texts()
+    assert "Restart" not in texts()
+
+
 def test_pruning_that_falls_behind():
     send_heartbeat()
     [node] = storage().list_nodes()
