@@ -228,6 +228,9 @@ class StepTimeout(BelayError, TimeoutError):
 class RetryAfter(BelayError):
     """Raise this in a job or step to fail the attempt and retry after ``delay`` instead of the backoff.
 
+    A delay of zero, or a time that has passed, retries at once. If the next attempts ask for the same, they back off
+    from one second, except under ``drain()``.
+
     Attributes:
         delay: A duration, a ``datetime`` or the text of a ``Retry-After`` header. A number above 10**9 is a
             Unix time in seconds or milliseconds. Text can also be an ISO 8601 time, which is in UTC unless it has an offset. If the

@@ -62,6 +62,8 @@ PERMANENT_ERRORS = (
 MAX_DELAY = timedelta(days=366)
 #: The note on a recorded failure that ends a job. Such a job is not retried.
 RECORDED_FAILURE = "The job made further durable calls after this error, so it is not retried."
+#: In an error entry or a step's retry record, how many attempts in a row have raised a ``RetryAfter`` without a delay.
+ZERO_DELAYS = "zero_delays"
 _RETRY_AT = "_belay_retry_at"
 _EXPECTED = "_belay_expected"
 _REPORTED = "_belay_reported"
@@ -94,12 +96,14 @@ def classify_exception(
     now: datetime,
     default_backoff: Backoff | None = None,
     is_retry_free: bool = False,
+    skips_backoffs: bool = False,
 ) -> Outcome | None:
     """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease.
 
-    With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt.
+    With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt. With ``skips_backoffs``,
+    one without a delay is retried at once however often it is repeated.
     """
-    outcome = _classify(error, job, options, now, default_backoff, is_retry_free)
+    outcome = _classify(error, job, options, now, default_backoff, is_retry_free, skips_backoffs)
     if isinstance(outcome, Retried | Failed) and (difference := find_difference(error)):
         return classify_mismatch(outcome, difference, job)
     return outcome
@@ -112,6 +116,7 @@ def _classify(
     now: datetime,
     default_backoff: Backoff | None,
     is_retry_free: bool,
+    skips_backoffs: bool,
 ) -> Outcome | None:
     error = primary_exception(error)
     match error:
@@ -136,7 +141,10 @@ def _classify(
     is_free = is_retry_free and is_only_retry_after(error)  # Middleware may have replaced the error.
     if not is_free and is_final(error, job, options):
         return Failed(error=entry)
-    delay = delay_after(error, options.backoff or default_backoff, job, now=now)
+    earlier = 0 if is_free else count_zero_delays(job)  # A job whose retry is free has advanced since.
+    if not skips_backoffs and has_zero_delay(error, job, now=now):
+        entry[ZERO_DELAYS] = earlier + 1
+    delay = delay_after(error, options.backoff or default_backoff, job, now=now, zero_delays=earlier)
     return Snoozed(until=now + delay) if is_free else Retried(ready_at=now + delay, error=entry)
 
 
@@ -210,11 +218,39 @@ def has_retry_after(error: BaseException) -> bool:
     return any(isinstance(exc, RetryAfter) for exc in list_leaves(error))
 
 
-def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:
-    """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff."""
+def delay_after(
+    error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime, zero_delays: int = 0
+) -> timedelta:
+    """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff.
+
+    A service that keeps asking for no delay would use up every attempt in seconds. If the previous ``zero_delays``
+    attempts also asked for none, the default backoff therefore applies, beginning with its first delay.
+    """
+    requested = _find_requested_delay(error, job, now)
+    if requested is None:
+        return backoff_delay(backoff, job)
+    return default_delay(zero_delays) if zero_delays and not requested else requested
+
+
+def has_zero_delay(error: BaseException, job: Job, *, now: datetime) -> bool:
+    """Return whether ``error`` requests a retry at once, as a time that has passed also does."""
+    return _find_requested_delay(error, job, now) == timedelta(0)
+
+
+def count_zero_delays(job: Job) -> int:
+    """Return how many of a job's latest attempts in a row have requested a retry at once."""
+    return read_zero_delays(job.errors[-1]) if job.errors and isinstance(job.errors, list) else 0
+
+
+def read_zero_delays(record: object) -> int:
+    """Return the ``ZERO_DELAYS`` of an error entry or a retry record. Another SDK may have stored any JSON."""
+    count = record.get(ZERO_DELAYS) if isinstance(record, dict) else None
+    return count if isinstance(count, int) else 0
+
+
+def _find_requested_delay(error: BaseException, job: Job, now: datetime) -> timedelta | None:
     requests = (exc for exc in list_leaves(error) if isinstance(exc, RetryAfter))
-    delays = [delay for request in requests for delay in _read_delays(request, job, now)]
-    return max(delays) if delays else backoff_delay(backoff, job)
+    return max((delay for request in requests for delay in _read_delays(request, job, now)), default=None)
 
 
 def _read_delays(request: RetryAfter, job: Job, now: datetime) -> list[timedelta]:

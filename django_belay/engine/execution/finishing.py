@@ -197,7 +197,13 @@ class Finisher:
         is_free = result.run.is_retry_free
         try:
             return classify_exception(
-                result.error, job, options, now=now, default_backoff=backoff, is_retry_free=is_free
+                result.error,
+                job,
+                options,
+                now=now,
+                default_backoff=backoff,
+                is_retry_free=is_free,
+                skips_backoffs=self._services.skips_backoffs,
             )
         except BaseException as failure:
             worker_log.exception("Could not classify the exception of job %s; marking it as failed.", job.id)

@@ -25,7 +25,7 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.outcomes import build_error_entry, is_final, is_only_retry_after
+from django_belay.engine.outcomes import build_error_entry, is_final, is_only_retry_after, read_zero_delays
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -78,6 +78,11 @@ class Backoffs:
         if signal is None or retry.seq >= signal.payload["next_seq"]:
             return until
         return min(until, datetime.fromisoformat(signal.payload["ready_at"]))
+
+    def count_zero_delays(self, call: str, failed_attempts: int) -> int:
+        """Return how many of a call's failed attempts in a row, up to the last, have requested a retry at once."""
+        retry = self._steps.history.steps.get(f"{RETRY}{call}:{failed_attempts}")
+        return read_zero_delays(read_value(retry)) if retry else 0
 
     def note_error(self, call: str, error: Exception) -> dict[str, JSON]:
         """Keep the traceback of a failed attempt, and return the ``cause`` for its record."""

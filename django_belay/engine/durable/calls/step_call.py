@@ -57,7 +57,13 @@ from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
 from django_belay.engine.mismatches import note_difference
-from django_belay.engine.outcomes import delay_after, has_retry_after
+from django_belay.engine.outcomes import (
+    ZERO_DELAYS,
+    count_zero_delays,
+    delay_after,
+    has_retry_after,
+    has_zero_delay,
+)
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BelayError,
@@ -814,8 +820,14 @@ class StepCall:
         options, services = self._policy.options, self._services
         job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
         backoff = options.backoff or services.options.backoff
+        zero_delays = self._calls.backoffs.count_zero_delays(self._name, self._attempt_number - 1)
         if self._throttle and has_retry_after(error):
-            self._throttle.pause(delay_after(error, backoff, job, now=services.clock.now()))
+            repeats = max(
+                zero_delays, count_zero_delays(job)
+            )  # The job's attempts may be repeating the step.
+            self._throttle.pause(
+                delay_after(error, backoff, job, now=services.clock.now(), zero_delays=repeats)
+            )
         declaration, self._first_declaration = self._first_declaration, None
         if declaration and not self._has_returned:
             undo.note_error(self._attempt, self._definition, self._header, declaration, error)
@@ -827,14 +839,14 @@ class StepCall:
         if self._calls.is_recorded(error):
             return
         now = services.clock.now()
-        delay = delay_after(error, backoff, job, now=now)
+        delay = delay_after(error, backoff, job, now=now, zero_delays=zero_delays)
         until = now + delay
         with self._run.engine():
             cause = self._calls.backoffs.note_error(self._name, error)
-            value = self._inner_header.wrap(
-                {"error": encode_exception(error), "until": iso(until), "cause": cause}
-            )
-            self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", value)
+            value: dict[str, Any] = {"error": encode_exception(error), "until": iso(until), "cause": cause}
+            if not services.skips_backoffs and has_zero_delay(error, job, now=now):
+                value[ZERO_DELAYS] = zero_delays + 1
+            self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", self._inner_header.wrap(value))
         worker_log.warning(
             "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
             self._name,
