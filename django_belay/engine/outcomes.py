@@ -64,6 +64,9 @@ MAX_DELAY = timedelta(days=366)
 RECORDED_FAILURE = "The job made further durable calls after this error, so it is not retried."
 #: In an error entry or a step's retry record, how many attempts in a row have raised a ``RetryAfter`` without a delay.
 ZERO_DELAYS = "zero_delays"
+#: In an error entry, the names of the step limits that its ``RetryAfter`` has paused.
+PAUSED_RATES = "paused_rates"
+_PAUSED_RATES = "_belay_paused_rates"
 _RETRY_AT = "_belay_retry_at"
 _EXPECTED = "_belay_expected"
 _REPORTED = "_belay_reported"
@@ -86,6 +89,13 @@ def set_expected(error: BaseException, is_expected: bool) -> None:
 
 def is_expected(error: BaseException | None) -> bool:
     return getattr(error, _EXPECTED, False)
+
+
+def note_pause(error: BaseException, rate: str) -> None:
+    """Mark each ``RetryAfter`` in an error with the name of a step limit that it has paused."""
+    for request in list_leaves(error):
+        if isinstance(request, RetryAfter):
+            vars(request)[_PAUSED_RATES] = {*vars(request).get(_PAUSED_RATES, ()), rate}
 
 
 def classify_exception(
@@ -181,7 +191,10 @@ def _park_to_outcome(park: Park) -> Awaiting:
 def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:
     """Return an entry for the job's ``errors``, with only the type name if formatting ``error`` fails."""
     try:
-        return error_entry(error, attempt=job.attempt, at=now)
+        rates = {name for leaf in list_leaves(error) for name in vars(leaf).get(_PAUSED_RATES, ())}
+        return error_entry(error, attempt=job.attempt, at=now) | (
+            {PAUSED_RATES: sorted(rates)} if rates else {}
+        )
     except Exception:
         return named_entry(type(error).__name__, attempt=job.attempt, at=now)
 

@@ -25,7 +25,13 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.outcomes import build_error_entry, is_final, is_only_retry_after, read_zero_delays
+from django_belay.engine.outcomes import (
+    PAUSED_RATES,
+    build_error_entry,
+    is_final,
+    is_only_retry_after,
+    read_zero_delays,
+)
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -88,7 +94,7 @@ class Backoffs:
         """Keep the traceback of a failed attempt, and return the ``cause`` for its record."""
         entry = build_error_entry(error, self._run.job, now=self._services.clock.now())
         self._tracebacks[call] = entry.get("traceback", "")
-        return {key: entry[key] for key in ("type", "location") if key in entry}
+        return {key: entry[key] for key in ("type", "location", PAUSED_RATES) if key in entry}
 
     def note_wait(self, call: str, failed_attempts: int, until: datetime, *, is_short: bool) -> None:
         """Note that a call is about to wait for its next attempt, which may park the job."""

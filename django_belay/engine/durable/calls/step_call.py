@@ -63,6 +63,7 @@ from django_belay.engine.outcomes import (
     delay_after,
     has_retry_after,
     has_zero_delay,
+    note_pause,
 )
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
@@ -822,6 +823,7 @@ class StepCall:
         backoff = options.backoff or services.options.backoff
         zero_delays = self._calls.backoffs.count_zero_delays(self._name, self._attempt_number - 1)
         if self._throttle and has_retry_after(error):
+            note_pause(error, self._definition.rate or "")
             repeats = max(
                 zero_delays, count_zero_delays(job)
             )  # The job's attempts may be repeating the step.
