@@ -152,6 +152,13 @@ class Debits:
                 self._add_refunds(changes)
                 self._apply(changes, self._services.clock.now())
 
+    def refund_unstarted(self) -> None:
+        """Return the whole estimate of a run that has not started and never will."""
+        if changes := self._find(None):
+            with suppress(StorageError):
+                changes.add(self._run, -changes.rate.estimate, at=self._run.charged_at)
+                self._apply(changes, self._services.clock.now())
+
     def _add_refunds(self, changes: _Changes) -> None:
         for member, unused in self._unused.items():
             changes.add(member, -unused, at=member.charged_at)

@@ -23,6 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.contract.job import Job, Step
+from django_belay.engine.debits import Debits
 from django_belay.engine.execution.runner import DecidedRun, Runner, build_release
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
@@ -170,6 +171,8 @@ class IsolatedExecutor:
                 return self._run_in_process(run, process)
             may_start = False
         run.end()
+        if not may_start:
+            Debits(run, self._services).refund_unstarted()
         if run.is_abandoned:
             return []
         error = self._exit_error(run) if may_start else Snooze(run.job.ready_at or run.claimed_at)
@@ -189,6 +192,7 @@ class IsolatedExecutor:
         """Leave a job that has no room to another worker. It has not run, so no signal or statistic reports it."""
         run.end()
         self.crowded_queues.add(run)
+        Debits(run, self._services).refund_unstarted()  # First, so that the job's next claim has the units.
         acks = [build_release(run)]
         self._runner.finisher.submit(acks, False)
         return acks
