@@ -120,10 +120,11 @@ def active_run() -> Run | None:
 def expect_result() -> None:
     """Note that the calling job may wait for another's result, so that the other is not held back behind it."""
     run = active_run()
-    if run and run.on_expecting and not run.expects_result:
+    if run and not run.expects_result:
         with run.uninterrupted():
             run.expects_result = True
-            run.on_expecting()
+            if run.on_expecting:
+                run.on_expecting()
 
 
 class Run:
@@ -147,7 +148,7 @@ class Run:
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
-        expects_result: Whether an isolated job may be waiting for another job's result. See ``expect_result()``.
+        expects_result: Whether the job may be waiting for another job's result. See ``expect_result()``.
         on_expecting: Called in the job's process to set ``expects_result`` in the worker process.
         on_cancel_stage: Called when ``cancel_stage`` advances, for a watchdog in another process.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.

@@ -267,3 +267,36 @@ def test_isolated_jobs_use_the_room_that_other_clients_leave(project):
         project.work()
     assert project.sql("SELECT DISTINCT state, attempt FROM belay_jobs") == [("succeeded", 1)]
     assert max(map(int, project.notes())) <= 2  # The previous job's session may still be closing.
+
+
+@pytest.mark.full
+def test_idle_workers_with_djangos_pool_leave_room_for_the_site(project):
+    project.create("", 'DATABASES["default"]["OPTIONS"]["pool"] = True')
+    project.sql(f"ALTER DATABASE {project.database['NAME']} CONNECTION LIMIT 20")
+    for _ in range(2):
+        project.start_worker("--preload", "--processes=2")
+    project.until(lambda: project.log().count("Connection budget") == 4)
+    project.until(lambda: project.sql("SELECT count(*) FROM belay_x_nodes") == [(4,)])
+    project.until(lambda: project.sql(OPEN)[0][0] <= 10)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("strict", [False, True])
+def test_isolated_jobs_that_are_released_leave_their_rate_unused(project, strict):
+    project.create(
+        """
+        @job(isolation="process")
+        def render():
+            note("started")
+            wait_for("go")
+        """,
+        QUEUES={"default": {"limit": 3, "rate": {"allowed": 3, "period": 86_400, "strict": strict}}},
+        JOB_CONNECTIONS=2,
+    )
+    project.python("render.enqueue_many([{}] * 3)")
+    project.start_worker("--preload")
+    released = "SELECT count(*) FROM belay_jobs WHERE state = 'ready' AND started_at IS NOT NULL"
+    project.until(lambda: project.sql(released) == [(2,)])
+    assert project.sql("SELECT sum(count) FROM belay_rate WHERE bucket = 'queue:default'") == [(1,)]
+    project.write("go")
+    project.until(lambda: len(project.notes()) == 3)

@@ -17,9 +17,10 @@ def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():
 
 def test_one_process_may_wait_for_the_connections_of_threads():
     budget = ConnectionBudget("default", shares=1, configured=4, pool_size=None, logs=False)
-    assert budget.count_room(2, 0) == 2
-    budget.in_use = 4
-    assert (budget.count_room(2, 0), budget.count_room(2, 2)) == (1, 0)
+    assert budget.get_limit(2, make_run()) == 2
+    with budget.reserve(2, make_run(), 0):
+        budget.in_use = 2
+        assert (budget.get_limit(2, make_run()), budget.get_limit(3, make_run())) == (2, 1)
 
 
 def test_full_budget_has_no_waiters_until_a_job_asks():
@@ -53,5 +54,5 @@ def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch)
 def test_only_one_of_the_jobs_that_start_together_exceeds_a_configured_budget():
     budget = ConnectionBudget("default", shares=1, configured=1, pool_size=None, logs=False)
     with budget.reserve(2, make_run(), 0) as first, budget.reserve(2, make_run(), 0) as second:
-        assert (first, second, budget.is_first(make_run())) == (True, False, False)
-    assert budget.is_first(make_run())
+        assert (first, second, budget.get_limit(2, make_run(queue="other"))) == (True, False, 0)
+    assert budget.get_limit(2, make_run(queue="other")) == 1

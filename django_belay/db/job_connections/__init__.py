@@ -1,8 +1,9 @@
 """The Django database connections that job code uses in a worker process.
 
-``binding`` ties each connection to the attempt that uses it, ``budget`` and ``room`` limit how many are open, and
-``postgres`` resets and reuses them between jobs. Behind a pooler, ``transactions`` and ``admission`` keep a
-server connection free for the storage. ``headroom`` admits isolated jobs, whose processes send it ``reports``.
+``binding`` ties each connection to the attempt that uses it, and ``postgres`` resets and reuses them between jobs.
+``budget`` is the gate at which jobs wait for one. ``pool`` measures the server's ``room`` for threads, and ``headroom``
+for isolated jobs, whose processes send it ``reports``. Behind a pooler, ``transactions`` and ``admission`` keep a server
+connection free for the storage. ``django_pool`` sizes Django's own pool.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.cache import caches
 from django.db import DEFAULT_DB_ALIAS, Error, connections
@@ -20,14 +21,13 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django_belay import conf
 from django_belay._compat.django import clear_query_log, list_connections, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
-from django_belay.db.job_connections.budget import ConnectionBudget, django_pool_size
+from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget
+from django_belay.db.job_connections.django_pool import get_max_size, resize_pools
 from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
 
-if TYPE_CHECKING:
-    from django_belay.db.job_connections.headroom import Headroom
-
-
+#: An isolated job has one connection for the ORM and one for its steps. An extension's task has only the first.
+CONNECTIONS_PER_PROCESS = 2
 _COUNT_PARAMS = {"application_name": "belay-count", "connect_timeout": 5, "tcp_user_timeout": 5000}
 
 
@@ -49,7 +49,6 @@ class JobConnections:
         self._logs_budget = logs_budget
         self._thread = threading.local()
         self._pools: dict[str, Any] = {}
-        self._headroom: Headroom | None = None
         self._lock = threading.Lock()
         self.reports = Reports()
         self.on_wait: Callable[[], None] = lambda: None
@@ -102,27 +101,29 @@ class JobConnections:
         if DEFAULT_DB_ALIAS not in self._pools and connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
             yield True
             return
-        with (self._headroom or self._get_headroom()).admit(run, timeout_s) as granted:
+        with self._get_gate().reserve(_count_connections(run), run, timeout_s) as granted:
             yield granted
 
     def get_process_limit(self, run: Run) -> float:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
-        return self._get_headroom().get_limit(run)
+        return self._get_gate().get_limit(_count_connections(run), run)
 
-    def _get_headroom(self) -> Headroom:
+    def _get_gate(self) -> ConnectionBudget:
+        """Return the default database's budget, ready to admit isolated jobs."""
+        pool = self._pools[DEFAULT_DB_ALIAS]
+        budget: ConnectionBudget = pool.budget
         with self._lock:
-            if self._headroom is None:
+            if budget.headroom is None:
                 from django_belay.db.job_connections.headroom import Headroom  # It needs libpq.
 
-                pool = self._pools[DEFAULT_DB_ALIAS]
-                self._headroom = Headroom(
+                budget.headroom = Headroom(
                     pool,
                     self.reports,
                     partial(_connect_to_count, self._config),
                     processes=self._processes,
-                    is_first=self._position == 0,
+                    is_first_process=self._position == 0,
                 )
-            return self._headroom
+        return budget
 
     def _is_job_thread(self) -> bool:
         return hasattr(self._thread, "runs_jobs")
@@ -154,11 +155,15 @@ class JobConnections:
             alias,
             shares=self._processes * list(servers.values()).count(servers[alias]),
             configured=self._config.job_connections,
-            pool_size=django_pool_size(connections.settings[alias]),
+            pool_size=get_max_size(connections.settings[alias]),
             logs=self._logs_budget,
         )
         budget.on_wait = lambda: self.on_wait()  # The first budgets are created before it is set.
         return budget
+
+
+def _count_connections(run: Run) -> int:
+    return 1 if run.definition.extension else CONNECTIONS_PER_PROCESS
 
 
 def _borrow() -> AbstractContextManager[Any]:
@@ -193,10 +198,12 @@ def close_before_fork() -> None:
             connections[alias].close_pool()  # type: ignore[attr-defined]
 
 
+def prepare_to_work() -> None:
+    """Let Django's pools in a worker process keep one connection, so that its jobs can run on a full server."""
+    resize_pools(min_size=1, max_idle_s=IDLE_S)
+
+
 def prepare_to_fork() -> None:
     """Prepare to fork processes that run one job at a time, and therefore open connections on demand."""
     close_before_fork()
-    for alias, database in connections.settings.items():
-        if (pool := database["OPTIONS"].get("pool")) and connections[alias].vendor == "postgresql":
-            sizes = {"min_size": 0, "max_size": django_pool_size(database)}
-            database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}
+    resize_pools(min_size=0)

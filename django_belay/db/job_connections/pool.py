@@ -60,7 +60,8 @@ _RESET = sql.SQL("""
     SELECT FROM pg_prepared_statement() WHERE from_sql
 """)
 
-Lend = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
+Connection = psycopg.Connection[Any]
+Lend = Callable[[], AbstractContextManager[Connection]]
 
 
 class ServerFull(psycopg.OperationalError):
@@ -71,7 +72,7 @@ class ServerFull(psycopg.OperationalError):
 class Session:
     """A connection and the state that determines whether it can be reused."""
 
-    connection: psycopg.Connection[Any]
+    connection: Connection
     target: dict[str, Any]
     client_state: tuple[Any, ...]
     opened_at: float
@@ -95,7 +96,7 @@ class Pool:
         self._lend = lend
         self._expects_writes = expects_writes
         self.is_direct: bool | None = None
-        self.holders: set[object] = set()
+        self.holders: set[Any] = set()
         self.process_id = os.getpid()
         self._idle: list[Session] = []
         self._lock = threading.Lock()
@@ -103,7 +104,7 @@ class Pool:
         self._one_at_a_time = threading.Lock()
         self._closer: Loop | None = None
         self._forked_at = 0.0
-        self._opened: WeakSet[psycopg.Connection[Any]] = WeakSet()
+        self._opened: WeakSet[Connection] = WeakSet()
         # At the last count: the server's free connections below HIGH_WATER, and those plus this pool's own.
         self._room = self._ceiling = math.inf
         self._counted_at = -math.inf
@@ -154,7 +155,25 @@ class Pool:
             self._idle.append(session)
         return True
 
-    def is_stale(self, connection: psycopg.Connection[Any]) -> bool:
+    def take_from(self, django_pool: Any, take: Callable[[], Connection], *, is_exempt: bool) -> Connection:
+        """Call ``take`` for a connection of Django's pool. Raise ``ServerFull`` if that would open one without room."""
+        if is_exempt or self.is_direct is False or not _would_grow(django_pool):
+            return self._add(take())
+        with self._connecting, self._one_at_a_time if self._room < LITTLE_ROOM else nullcontext():
+            if not _would_grow(django_pool):
+                return self._add(take())
+            # That pool replaces a connection that is closed, so it is too late to refuse one after counting on it.
+            if not self._may_connect(counts_first=True):
+                raise ServerFull
+            connection = self._add(take())
+            try:
+                self.inspect(connection)
+            except BaseException:
+                django_pool.putconn(connection)
+                raise
+            return connection
+
+    def is_stale(self, connection: Connection) -> bool:
         """Return whether an idle session is read-only although a new one might not be.
 
         A database that does not hold the jobs and has never been seen writable counts as a replica.
@@ -170,7 +189,7 @@ class Pool:
             _send(connection, statement("find_lifted_read_only").encode()) and read_result(connection)
         )
 
-    def inspect(self, connection: psycopg.Connection[Any]) -> None:
+    def inspect(self, connection: Connection) -> None:
         """Find out whether a new connection is direct, and read the server's capacity into the budget."""
         room = Room()
         autocommit, connection.autocommit = connection.autocommit, True
@@ -185,23 +204,29 @@ class Pool:
         self.is_direct = room.capacity is not None
         self.budget.set_capacity(room.capacity)
 
-    def count(self, connection: psycopg.Connection[Any]) -> Room:
+    def count(self, connection: Connection) -> Room:
         """Count the server's connections, using any that connects as this pool's do."""
         room = Room.under(read_limits(connection))
         self._room = room.for_threads(self.budget.count_reserved_for_others())
-        self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
-        self._left_by_others = self._count_own() + room.free
+        self._ceiling, self._counted_at = self.count_own() + self._room, time.monotonic()
+        self._left_by_others = self.count_own() + room.free
         return room
 
-    def _count_own(self) -> int:
+    def _add(self, connection: Connection) -> Connection:
+        with self._lock:
+            self._opened.add(connection)
+        return connection
+
+    def count_own(self) -> int:
+        """Return how many of this process's connections are open, whether idle or not."""
         with self._lock:
             return sum(not connection.closed for connection in self._opened)
 
     def _is_exempt(self, *, opening: int = 0) -> bool:
-        opened = self._count_own() + opening
+        opened = self.count_own() + opening
         return self.budget.is_exempt(opened, self._left_by_others - opened)
 
-    def _make_way(self, connection: psycopg.Connection[Any]) -> None:
+    def _make_way(self, connection: Connection) -> None:
         """Close an idle connection and raise ``ServerFull`` if other clients now need its place."""
         is_due = self.is_direct and time.monotonic() - self._counted_at > COUNT_INTERVAL_S
         if not is_due or (self._is_exempt() and self._room > 0):
@@ -215,26 +240,24 @@ class Pool:
             self._counted_at -= COUNT_INTERVAL_S  # The next job may have to make way too.
             raise ServerFull
 
-    def _connect_within_budget(self, params: dict[str, Any]) -> psycopg.Connection[Any]:
+    def _connect_within_budget(self, params: dict[str, Any]) -> Connection:
         with self._connecting, self._one_at_a_time if self._room < LITTLE_ROOM else nullcontext():
-            if self._may_connect():
-                connection = psycopg.connect(**params)
-                with self._lock:
-                    self._opened.add(connection)
+            if self._may_connect(counts_first=self._room < LITTLE_ROOM):
+                connection = self._add(psycopg.connect(**params))
                 self.inspect(connection)
                 if self._room >= 0 or self._is_exempt():
                     return connection
                 connection.close()
             raise ServerFull
 
-    def _may_connect(self) -> bool:
+    def _may_connect(self, *, counts_first: bool) -> bool:
         """Return whether a new connection is likely to have room. It counts again once it is open."""
-        if self._room < LITTLE_ROOM and self._lend and not self.budget.is_exempt(self._count_own() + 1, 0):
+        if counts_first and self._lend and not self.budget.is_exempt(self.count_own() + 1, 0):
             # A connection that is opened only to count could be the server's last.
             with suppress(psycopg.Error, StorageError), self._lend() as connection:
                 self.count(connection)
         is_outdated = time.monotonic() - self._counted_at > 2 * COUNT_INTERVAL_S
-        return is_outdated or self._is_exempt(opening=1) or self._count_own() < self._ceiling
+        return is_outdated or self._is_exempt(opening=1) or self.count_own() < self._ceiling
 
     def _take_idle(self) -> Session | None:
         """Return the newest session whose reset has had time to finish, or else the oldest.
@@ -259,12 +282,17 @@ class Pool:
         self._forked_at = time.monotonic()
 
 
-def start_reset(connection: psycopg.Connection[Any], time_zone: str) -> bool:
+def _would_grow(django_pool: Any) -> bool:
+    stats = django_pool.get_stats()
+    return bool(not stats["pool_available"] and stats["pool_size"] < stats["pool_max"])
+
+
+def start_reset(connection: Connection, time_zone: str) -> bool:
     """Send the reset without waiting for its result. Return whether it was sent."""
     return _send(connection, _reset_query(time_zone))
 
 
-def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
+def _send(connection: Connection, query: bytes) -> bool:
     try:
         cores.wait(connection.pgconn.send_query, query)
     except psycopg.Error:
@@ -272,7 +300,7 @@ def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
     return True
 
 
-def read_result(connection: psycopg.Connection[Any]) -> bool:
+def read_result(connection: Connection) -> bool:
     """Read the result of a query, if one was sent. For a reset, return whether the session is clean and alive."""
     pgconn, last = connection.pgconn, None
     try:
@@ -301,6 +329,6 @@ def _reset_query(time_zone: str) -> bytes:
     return _RESET.format(watch_client=_WATCH_CLIENT, time_zone=time_zone or sql.DEFAULT).as_bytes(None)
 
 
-def _client_state(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:
+def _client_state(connection: Connection) -> tuple[Any, ...]:
     """Return the attributes that a job can change on the client side, where a reset does not reach."""
     return connection.read_only, connection.deferrable, connection.row_factory, count_handlers(connection)

@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -19,13 +20,13 @@ from psycopg_pool import PoolTimeout
 
 from django_belay._compat.django import InterceptedConnection, configure_session, count_server_side_cursors
 from django_belay.db.job_connections.binding import Binding
+from django_belay.db.job_connections.budget import RETRY_S
 from django_belay.db.job_connections.pool import Pool, ServerFull, Session, read_result, start_reset
 from django_belay.db.job_connections.transactions import JobTransactions
 from django_belay.engine.run import Run, active_run
 from django_belay.utils import cores
 
 CANCEL_TIMEOUT_S = 2.0
-RETRY_S = 0.2
 # libpq reports no SQLSTATE for a failed connection. The last message is PgBouncer's.
 _SERVER_FULL = (
     "too many clients",
@@ -133,7 +134,7 @@ class PostgresBinding(Binding):
         """Connect within the budget. Return false if the server has no room."""
         self._release_budget()  # Job code may call connect() on an open connection.
         # A job that holds a connection does not wait for a second one: two such jobs could deadlock.
-        self._pool.budget.acquire(run, wait=not (run and _holds_connection(run)))
+        self._pool.budget.acquire(run, wait=not (run and _holds_connection(run, besides=self)))
         self._is_counted = self._is_connecting = True
         self._named_cursors = count_server_side_cursors(self.connection)
         try:
@@ -153,18 +154,32 @@ class PostgresBinding(Binding):
         return True
 
     def _is_shortage(self, error: BaseException) -> bool:
-        if isinstance(error, PoolTimeout):  # The pool also times out if the server is unreachable.
-            return bool(self._pool.holders)
+        if isinstance(error, PoolTimeout):
+            # The pool also times out if the server is unreachable, or if other threads never return its connections.
+            return bool(self._pool.holders) or 0 < self._pool.count_own() < self.connection.pool.max_size
         return is_server_full(error)
 
     def _open(self, params: dict[str, Any]) -> Any:
+        if django_pool := self.connection.pool:
+            take = partial(self._take_working, django_pool, params)
+            opened = self._pool.take_from(django_pool, take, is_exempt=self._may_be_awaited())
+        else:
+            opened = self._django.open(params)
+        cores.bind_queries(opened)
+        return opened
+
+    def _may_be_awaited(self) -> bool:
+        """Return whether a job that has a connection may be waiting for this one, which must then not wait for room."""
+        run = active_run()
+        if not self._is_connecting or (run and _holds_connection(run, besides=self)):
+            return True
+        return any(holder.run and holder.run.expects_result for holder in self._pool.holders.copy())
+
+    def _take_working(self, django_pool: Any, params: dict[str, Any]) -> Any:
         """Skip connections in Django's pool that the server has closed, as after a restart, or are stale."""
-        django_pool, skipped = self.connection.pool, 0
+        skipped = 0
         while True:
             opened = self._django.open(params)
-            cores.bind_queries(opened)
-            if not django_pool:
-                return opened
             # Once all of them are replaced, a read-only session means that the database is read-only.
             if read_result(opened) and (skipped >= django_pool.max_size or not self._pool.is_stale(opened)):
                 return opened
@@ -241,8 +256,9 @@ class PostgresBinding(Binding):
         return os.getpid() != self._pool.process_id
 
 
-def _holds_connection(run: Run) -> bool:
-    return any(isinstance(item, PostgresBinding) and item._is_counted for item in list(run.resources))
+def _holds_connection(run: Run, *, besides: Binding) -> bool:
+    bindings = (item for item in list(run.resources) if isinstance(item, PostgresBinding))
+    return any(binding._is_counted and binding is not besides for binding in bindings)
 
 
 def is_server_full(error: BaseException) -> bool:

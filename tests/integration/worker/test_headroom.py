@@ -41,7 +41,7 @@ class Worker:
             self.manager = thread.submit(JobConnections, processes=1, logs_budget=False).result()
         self.manager.set_position(position)
         self.manager._bind(Mock(alias="default", vendor="postgresql"))
-        self.gate = self.manager._get_headroom()
+        self.gate = self.manager._get_gate()
 
     def reserve(self, timeout_s=0, *, run=None, **options):
         return self.manager.reserve_for_process(run or make_isolated(**options), timeout_s)
@@ -57,7 +57,7 @@ class Worker:
                 if job.enter_context(self.reserve(**options)):
                     admitted += 1
                     self._stack.push(job.pop_all())
-            eventually(lambda: self.gate._counting_since is None)
+            eventually(lambda: self.gate.headroom._counting_since is None)
         return admitted
 
     def report(self, process, opened):
@@ -131,7 +131,7 @@ def test_only_the_first_process_takes_the_last_connections(plan, used, expected)
     assert (
         worker.start(1) == worker.start(1) == 0
     )  # The first count leaves room to processes that are starting.
-    worker.gate._update()
+    worker.gate.headroom._update()
     assert worker.get_limit() == worker.start() == expected
 
 
@@ -147,6 +147,22 @@ def test_job_of_an_idle_queue_passes_those_that_wait(plan):
     assert (started, admitted.result()) == (1, 0)
 
 
+def test_thread_passes_a_job_that_exceeds_the_headroom(plan):
+    plan.connect(16)
+    worker, waiting = plan.worker(), make_isolated()
+    assert worker.start() == 1
+    with ThreadPoolExecutor(2) as threads:
+        admitted = threads.submit(worker.start, 1, timeout_s=60, run=waiting)
+        try:
+            eventually(lambda: worker.gate._waiters)
+            assert not worker.gate.has_waiters()  # A job that waits in place need not give up its connection.
+            for _ in range(4):
+                threads.submit(worker.gate.acquire, None, wait=True).result(timeout=20)
+        finally:
+            waiting.pending = Shutdown
+    assert (worker.gate.in_use, admitted.result()) == (4, 0)
+
+
 def test_job_that_expects_a_result_makes_room_for_one_more(plan):
     plan.connect(16)
     worker, parent = plan.worker(), make_isolated()
@@ -159,7 +175,7 @@ def test_job_that_expects_a_result_makes_room_for_one_more(plan):
 def test_only_a_chosen_budget_stops_an_idle_queue(plan, settings, configured, expected):
     settings.BELAY = {**settings.BELAY, "JOB_CONNECTIONS": configured}
     worker = plan.worker()
-    worker.gate._pool.budget.set_capacity(8)
+    worker.gate.set_capacity(8)
     assert (worker.start(queue="video"), worker.get_limit(queue="video")) == (4, 4)
     assert (worker.get_limit(queue="mail"), worker.start(queue="mail")) == (expected, expected)
 
