@@ -402,3 +402,42 @@ def test_history_that_cannot_be_read_has_work_to_undo_if_the_run_declared_any(mo
         ship()
 
     assert run(lose_database, max_attempts=1).state == state
+
+
+def test_job_that_waits_for_the_result_of_a_frozen_one_does_not_block_the_test():
+    buying = deploy(buy, max_attempts=1)
+    deploy(lambda: buying.enqueue().result(), "programs.waiting").enqueue()
+    with pytest.raises(ConnectionError):
+        drain()
+
+
+def test_log_omits_the_error_of_an_encrypted_job(caplog):
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        assert run(raises(KeyError("Jane Doe")), encrypted=True).state == "paused"
+    assert "is frozen instead of failed, because it has work to undo. It raised KeyError." in caplog.text
+    assert "Jane Doe" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "function", [lambda ctx: (charge(), ctx.call(programs.later, "a")), lambda ctx: ship()]
+)
+def test_option_adds_no_read_or_write_unless_a_job_with_work_to_undo_fails(monkeypatch, function):
+    def count(name, method):
+        def counted(*args, **kwargs):
+            calls.append(name)
+            return method(*args, **kwargs)
+
+        return counted
+
+    def list_calls(is_enabled):
+        calls.clear()
+        with override_belay(FREEZE_ON_ERROR=is_enabled):
+            run(function)
+        return list(calls)
+
+    calls, cls = [], type(storage_for_client().storage)
+    for name in ("ack", "child_outcomes", "control", "find_step", "get_job", "get_steps", "put_step"):
+        monkeypatch.setattr(cls, name, count(name, getattr(cls, name)))
+    without = list_calls(False)
+    assert "ack" in without
+    assert list_calls(True) == without

@@ -244,3 +244,11 @@ def test_child_that_is_spawned_after_the_unfreeze_gets_no_more_attempts():
             ctx.call(child)
 
     assert (repair(run(function)), failures["declines"]) == ("succeeded", 3)
+
+
+def test_unfrozen_jobs_survive_a_crash_at_every_call():
+    handle = run(through_levels(define()))
+    down.clear()
+    handle.unfreeze()
+    drain(with_scheduled=True, interrupt=True)
+    assert (handle.refresh().state, done) == ("succeeded", ["charge", "ship"])
