@@ -136,9 +136,9 @@ def classify_expired_lease(services: Services, job_id: int, kind: str, *, now: d
         job.state == "running" and is_lease_expired(job.lease_until, now) and isinstance(outcome, Failed)
     ):
         return None
-    outcome = classify_failure(services, job, definition, outcome)
+    instead = classify_failure(services, job, definition, outcome)
     lease = Lease(job.id, job.attempt, job.leased_by or "", job.workflow_id, job.parent_id)
-    return None if isinstance(outcome, Failed) else Ack(lease, outcome)
+    return None if isinstance(instead, Failed) else Ack(lease, instead)
 
 
 def _may_apply(
