@@ -326,6 +326,19 @@ def test_changing_code(guide):
     assert re.sub("until .*", "", guide.run_rest()) == expected
 
 
+def test_repairing_a_forgotten_guard(guide):
+    project = guide.project
+    guide.open("changing-code.md", files={"shop/steps.py": make_steps("charge", "check_fraud")}, worker=False)
+    repaired = (project.path / "shop/jobs.py").read_text()
+    for plan, condition in enumerate(["False", "True", "not next_call_was(charge)"]):
+        project.write("shop/jobs.py", repaired.replace("not next_call_was(charge)", condition))
+        guide.execute(f"renew.enqueue({plan})")
+        project.work()
+    assert guide.notes() == ["charge 0", "check_fraud 1", "charge 1", "check_fraud 2", "charge 2"]
+    assert guide.run_next() == "The code matches 3 jobs.\n"
+    guide.remaining.clear()  # test_changing_code() runs the other blocks.
+
+
 def test_forks(guide):
     jobs = """
         @job
