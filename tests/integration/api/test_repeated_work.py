@@ -473,6 +473,17 @@ class TestUnanswered:
         assert freezes(handle)
         assert (resume(handle, repaired), payments()) == ("succeeded", ["host"])
 
+    @freeze_on_error
+    def test_step_that_has_taken_the_position_can_finish_the_old_call(self):
+        def job(work):
+            return lambda: step(name="settle")(lambda: [do("screen"), work()])()
+
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(job(lambda: renamed("host")))
+        assert freezes(handle)
+        repaired = job(lambda: (pay if next_call_was(pay) else renamed)("host"))
+        assert (resume(handle, repaired), payments()) == ("succeeded", ["host"])
+
     @pytest.mark.parametrize("old", [pay, undoable])
     @freeze_on_error
     def test_intended_change_continues_in_a_fork(self, old):

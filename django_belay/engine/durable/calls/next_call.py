@@ -22,7 +22,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import earlier, keys
 from django_belay.engine.durable.calls.child_jobs import read_ids
 from django_belay.engine.durable.calls.matching import Calls
-from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.durable.calls.sequences import CallSequence, get_caller
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError, JobNotFound
@@ -98,11 +98,14 @@ def _iter_steps(
     history, number = calls.history, sequence.steps + 1
     while not history.bypassed.isdisjoint(positions.find(sequence.path, number)):
         number += 1
-    passed = calls.keys.find_passed(sequence) if history.loaded else None
-    if passed and f"{sequence.path}#{number}" not in history.calls:  # An added step has taken its position.
-        is_target = passed == join_path(sequence.path, f"{step}#{passed.rpartition('#')[2]}")
-        yield _Candidate(math.inf, partial(bool, step is not None and is_target))
-        return
+    if history.loaded and f"{sequence.path}#{number}" not in history.calls:
+        # An unanswered call is still due if an added step has taken its position, even if the caller is in that step.
+        for outer in earlier.iter_held_up(sequence, get_caller()):
+            passed = calls.keys.find_passed(outer)
+            if passed:
+                is_target = passed == join_path(outer.path, f"{step}#{passed.rpartition('#')[2]}")
+                yield _Candidate(math.inf, partial(bool, step is not None and is_target))
+                return
     # A task inside another step is not ahead, because its path starts with that step.
     tasks = (path for path in positions.tasks if path != sequence.path and earlier.is_ahead(path, sequence))
     for path, at in (sequence.path, number), *((path, 1) for path in tasks):
