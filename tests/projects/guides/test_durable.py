@@ -433,9 +433,13 @@ def test_messages(guide):
 
 def test_cancellation(guide):
     travel = """
+        from pathlib import Path
+
         from shop.jobs import note
 
         def book(item):
+            if item == "boat" and not Path(__file__).with_name("repaired").exists():
+                raise ConnectionError
             note(f"book {item}")
             return item.upper()
 
@@ -473,6 +477,13 @@ def test_cancellation(guide):
     guide.execute("handle.retry(); handle.signal('checked-in')")
     get_result(guide)
     assert guide.notes()[8:] == ["book flight", "book taxi", "cancel TAXI"]
+
+    guide.execute("handle = book_trip.using(max_attempts=1).enqueue(['bus', 'boat'])")
+    guide.wait_for_state("paused")
+    guide.project.write("shop/repaired", "")
+    guide.run_next()
+    guide.wait_for_state("awaiting")
+    assert guide.notes()[11:] == ["book bus", "book boat"]
 
 
 def test_child_jobs(guide):
