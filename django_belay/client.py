@@ -42,6 +42,7 @@ from django_belay._api.fork import insert_fork
 from django_belay._api.messages import Receipt, send
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
+from django_belay._api.step_rates import add_unwoken_jobs
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import OF_THE_ROW, RowOptions, merge_options
 from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
@@ -358,7 +359,8 @@ def check_filter(jobs: JobFilter) -> JobFilter:
 
 def stats() -> list[QueueStats]:
     """Return each queue's job counts by state and the age of its oldest ready job."""
-    return storage_for_client().storage.queue_stats(now=conf.clock().now())
+    storage, now = storage_for_client().storage, conf.clock().now()
+    return add_unwoken_jobs(storage.queue_stats(now=now), storage, now)
 
 
 acancel = make_async(cancel)

@@ -1,6 +1,7 @@
 """Keep steps that wait in place, for a backoff or a rate limit, from taking the slots that other jobs need.
 
-Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held.
+Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held,
+rounded up. A wait for a rate limit also gives up an only slot, because its job can go on waiting indefinitely.
 The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
 parks them all, because its replacement cannot.
 
@@ -32,11 +33,13 @@ class Hold(NamedTuple):
         can_park: If false, the slot counts as held, but the run keeps it.
         served: The number of calls that the awaited rate limit has admitted since the job last parked.
         since: When the step began to wait, which may have been in an earlier run.
+        is_for_limit: Whether it waits for a rate limit, rather than for a backoff.
     """
 
     can_park: bool
     served: int
     since: datetime
+    is_for_limit: bool = False
 
 
 class HeldSlots:
@@ -81,10 +84,11 @@ class HeldSlots:
             self.on_held()
 
     def find_excess(self, slots: int, queue: str | None = None) -> Run | None:
-        """If more than half of the slots of a queue or the process are held, return the run to park first."""
+        """If too many slots of a queue or the process are held, return the run to park first."""
         held = self._held.copy()
         runs = [run for run in held if queue in (None, run.job.queue)]
-        if len(runs) <= math.ceil(slots / 2):
+        needs_only_slot = slots == 1 and any(held[run].is_for_limit for run in runs)
+        if len(runs) <= math.ceil(slots / 2) and not needs_only_slot:
             return None
         first = max(runs, key=held.__getitem__)
         return first if held[first].can_park else None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_belay import conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.step_rates import add_unwoken_jobs
 from django_belay._api.timezones import to_aware
 from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
@@ -140,7 +141,7 @@ def read_metrics() -> Metrics:
     storage = storage_for_client().storage
     workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
     listed, elixir_queues = schedules.list(), find_elixir_queues()
-    counts = _count_jobs(storage, now)
+    counts = add_unwoken_jobs(_count_jobs(storage, now), storage, now)
     return Metrics(
         now=now,
         queues=read_queues(workers, counts, now),

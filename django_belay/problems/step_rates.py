@@ -16,7 +16,7 @@ from django_belay.contract.admission import Rate
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
 from django_belay.records.reserved import BOOKING_SCOPE, LINE_SCOPE
-from django_belay.records.slices import from_ms, hash_key, to_ms
+from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_first_ticket_key
 from django_belay.records.step_lines import KEY_END, SINCE_END, get_key_prefix, get_scope
 
@@ -73,8 +73,7 @@ def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Rate]]:
     removed: dict[str, Sequence[Rate]] = {}
     for line in lines.values_list("payload", flat=True):
         limit = StepLimit.from_signature(line["name"], line["signature"], line["key_hash"])
-        per_key = limit.key_hash != hash_key("")
-        removed[limit.name] = [replace(quota.rate, per_key=per_key) for quota in limit.quotas]
+        removed[limit.name] = [replace(quota.rate, per_key=limit.is_per_key) for quota in limit.quotas]
     return removed
 
 

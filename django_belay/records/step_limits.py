@@ -19,13 +19,18 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from typing import Final
 
 from django_belay.contract.admission import Rate
 from django_belay.records.reserved import PAUSE, TICKET
-from django_belay.records.slices import ReadCounts, Slices, from_ms, get_margin, to_ms
+from django_belay.records.slices import ReadCounts, Slices, from_ms, get_margin, hash_key, to_ms
+
+#: A step that waits in place renews its ticket this often. A ticket that misses two renewals expires.
+RENEWAL: Final = timedelta(seconds=1)
+_NO_KEY: Final = hash_key("")
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -63,6 +68,10 @@ class StepLimit:
             return [self]
         pairs = ((self.allowed, self.period_s), *self.others)
         return [replace(self, allowed=allowed, period_s=period_s, others=()) for allowed, period_s in pairs]
+
+    @property
+    def is_per_key(self) -> bool:
+        return self.key_hash != _NO_KEY
 
     @property
     def identity(self) -> str:
@@ -156,6 +165,11 @@ class Refusal:
 
     def _pair(self, limit: StepLimit) -> Iterator[tuple[StepLimit, list[tuple[int, int]]]]:
         return zip(limit.quotas, (self.slices, *self.others), strict=True)
+
+
+def get_signatures(rates: Mapping[str, Sequence[Rate]]) -> dict[str, str]:
+    """Return the signature of each limit in ``RATES``."""
+    return {name: StepLimit.from_rates(name, quotas, "").signature for name, quotas in rates.items()}
 
 
 def get_pause_prefix(name: str) -> str:

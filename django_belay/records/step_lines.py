@@ -1,38 +1,98 @@
-"""The line of parked jobs that wait for a step's rate limit. A limit per key has a line for each key.
+"""The stored form of the line of parked jobs that wait for a step's rate limit. A limit per key has one for each key.
 
-Each *waiter* is a signal whose name has only digits, so that it sorts alike in every collation. Its parts are
-the key, the queue, the priority, a digit that is 0 if the job was woken in vain, the partition key, the time at
-which the job began to wait, and the job's ID. Waiters with the same first four parts form a *level*, and those with
-the same first five a *group*: a queue that can claim one of a group's jobs can claim them all.
+| Signal | Contents |
+|---|---|
+| A *waiter* for each job | Its ``WaiterName``, and the payload of ``build_waiter()`` |
+| The line's state | A ``LineState`` |
+| The line's *mark*, on PostgreSQL | A name that starts with the state's ``due`` |
+| ``IN_LINE``, in each job's scope | ``until``, the ``ready_at`` that a line last gave it, and any ``WakeUp`` |
+
+``storage.base.waking`` uses the first two to choose the next jobs. A reader of the recent marks finds the lines that
+have become due without passing the earlier states that an old snapshot keeps.
 
 A waiter is never updated when its job changes. It counts only while the job still has the ``ready_at`` with which it
 parked. Any other waiter is deleted when it reaches the front, so cancelling a backlog needs no further work.
+Moving a job that has the time in ``IN_LINE`` makes it due, so that it joins again in its new place.
 
-A second signal has the line's ``LineState``. ``storage.base.waking`` uses both to choose the next jobs.
-On PostgreSQL, a third is the line's *mark*, whose name starts with the state's ``due``. A reader of the recent marks
-finds the lines that have become due without passing the earlier states that an old snapshot keeps.
-
-The job's own signal ``IN_LINE`` has the ``ready_at`` that a line last gave it, as ``until``. Moving a job that still
-has that time makes it due, so that it joins again in its new place. A line that wakes the job adds its own name as
-``woken_by``, and ``late_at`` if it passes over the job's group from that time until the job starts.
+Workers of 1.3 read and write the same signals. They ignore unknown keys, except in a line's state.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from django_belay.contract.job import JSON
 from django_belay.records.reserved import WAITER_SCOPE
-from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import StepLimit
+from django_belay.records.slices import from_ms, to_ms
+from django_belay.records.step_limits import StepLimit, make_ticket
 
-#: Where each part of a waiter's name ends.
+# Where each part of a waiter's name ends. Other modules use these only in queries.
 KEY_END, QUEUE_END, PRIORITY_END, LEVEL_END, GROUP_END, SINCE_END, NAME_END = 18, 30, 40, 41, 53, 67, 86
 #: A worker wakes a job this long before its unit is free, which leaves time to claim and replay it.
 LEAD: Final = timedelta(milliseconds=500)
+#: The shortest time between searches of a line. It is less than ``LEAD``, so that no unit waits for its job.
+SEARCH_INTERVAL: Final = timedelta(milliseconds=250)
+
+
+class WaiterName(NamedTuple):
+    """The name of a waiter, which gives its order. It has only digits, so that it sorts alike in every collation.
+
+    Attributes:
+        queue: The prefix that identifies the limit's key and the job's queue.
+        priority: That prefix and the job's priority.
+        level: That prefix and a digit, which is 0 if the job was woken in vain and so goes first.
+        group: That prefix and the job's partition key. A queue that can claim one of a group's jobs can claim all.
+        since_ms: When the job began to wait.
+    """
+
+    text: str
+    queue: str
+    priority: str
+    level: str
+    group: str
+    since_ms: int
+    job_id: int
+
+    @classmethod
+    def parse(cls, text: str) -> WaiterName:
+        queue, priority, level, group = (
+            text[:end] for end in (QUEUE_END, PRIORITY_END, LEVEL_END, GROUP_END)
+        )
+        return cls(text, queue, priority, level, group, int(text[GROUP_END:SINCE_END]), int(text[SINCE_END:]))
+
+    @property
+    def floor(self) -> str:
+        """A name that comes just before this one. No job has the ID 0."""
+        return self.text[:SINCE_END].ljust(NAME_END, "0")
+
+
+class WakeUp(NamedTuple):
+    """What a line tells the job that it wakes. Joining a line erases it.
+
+    Attributes:
+        woken_by: The identity of the limit.
+        ticket: The ticket that keeps a unit for the job, or 0.
+        late_at: If the line watches the job, the time from which it must be told that the job has started.
+    """
+
+    woken_by: str
+    ticket: int
+    late_at: int | None
+
+    @classmethod
+    def read(cls, job_id: int, payload: Mapping[str, Any]) -> WakeUp | None:
+        if "woken_by" not in payload:
+            return None
+        implied = make_ticket(job_id, from_ms(payload["until"]))  # 1.3 doesn't store the number.
+        return cls(payload["woken_by"], payload.get("ticket", implied), payload.get("late_at"))
+
+    def to_payload(self, ready_at: datetime) -> dict[str, JSON]:
+        values: dict[str, JSON] = {"until": to_ms(ready_at), **self._asdict()}
+        return {name: value for name, value in values.items() if value is not None}
 
 
 @dataclass(slots=True, kw_only=True)
@@ -45,10 +105,12 @@ class LineState:
         due: When the next search may find something to do.
         floors: For each queue in the line, a name that precedes those of its waiters. Searches start there, and
             so skip the deleted rows that PostgreSQL keeps for an old snapshot.
-        front: For each queue, the waiter that the last search would have woken next.
+        front: For each queue, the waiter that the last search would have woken next. If there was none, the first
+            job that has joined since.
         queue: The queue that had the last turn.
-        cursors: The group that had the last turn in each level.
-        watched: For some groups, the ID and ``ready_at`` of a woken job, and when it should have been claimed.
+        cursors: For a level, the group that had the last turn. For a priority, the time that was last found to
+            precede its due jobs.
+        watched: The woken jobs that have yet to be seen starting. See ``storage.base.late_jobs``.
     """
 
     name: str
@@ -64,6 +126,23 @@ class LineState:
     @classmethod
     def start(cls, limit: StepLimit, now: datetime) -> LineState:
         return cls(name=limit.name, key_hash=limit.key_hash, signature=limit.signature, due=to_ms(now))
+
+    def get_limit(self, signatures: Mapping[str, str]) -> StepLimit:
+        """Return the line's limit, with its current quotas or else with those that it last had."""
+        return StepLimit.from_signature(self.name, signatures.get(self.name, self.signature), self.key_hash)
+
+    def add(self, name: WaiterName) -> None:
+        """Note a new waiter. PostgreSQL does the same in ``make_step_line_due.sql``."""
+        self.floors[name.queue] = min(name.floor, self.floors.get(name.queue, name.floor))
+        self.front = self.front or [name.text]
+
+    def drop_unused_cursors(self) -> None:
+        """Forget the levels and priorities that come before all waiters of their queue."""
+        self.cursors = {
+            prefix: cursor
+            for prefix, cursor in self.cursors.items()
+            if (floor := self.floors.get(prefix[:QUEUE_END])) and floor <= get_last_name(prefix)
+        }
 
 
 def get_scope(limit_name: str) -> str:
@@ -91,31 +170,32 @@ def get_group(key_hash: str, queue: str, priority: int, tenant: str, *, was_woke
     return level + _to_digits(tenant, GROUP_END - LEVEL_END)
 
 
+def get_level(group: str) -> str:
+    return group[:LEVEL_END]
+
+
 def get_waiter_name(group: str, since: datetime, job_id: int) -> str:
     return f"{group}{to_ms(since):014}{job_id:019}"
 
 
-def build_waiter(ready_at: datetime, leased_by: str | None, units: int) -> dict[str, JSON]:
-    """Return the payload for a run that is about to park until ``ready_at``, and may then make ``units`` calls."""
-    return {"until": to_ms(ready_at), "run": leased_by, "units": units}
+def get_last_name(prefix: str) -> str:
+    return prefix.ljust(NAME_END, "9")
+
+
+def build_waiter(
+    ready_at: datetime, leased_by: str | None, units: int, place: datetime | None = None
+) -> dict[str, JSON]:
+    """Return the payload for a run that is about to park until ``ready_at``, and may then make ``units`` calls.
+
+    ``place`` is the time that orders the job in its queue when it is woken. By default, that is when it began to wait.
+    """
+    waiter: dict[str, JSON] = {"until": to_ms(ready_at), "run": leased_by, "units": units}
+    return waiter if place is None else {**waiter, "place": to_ms(place)}
 
 
 def is_same_time(ready_at: datetime | None, until_ms: int) -> bool:
     """Return whether a job still has the time that a line recorded. The journal rounds up to a millisecond."""
     return ready_at is not None and abs(to_ms(ready_at) - until_ms) <= 1
-
-
-def get_job_id(waiter_name: str) -> int:
-    return int(waiter_name[SINCE_END:])
-
-
-def get_floor(waiter_name: str) -> str:
-    """Return a name that comes just before a waiter's. No job has the ID 0."""
-    return waiter_name[:SINCE_END].ljust(NAME_END, "0")
-
-
-def get_last_name(prefix: str) -> str:
-    return prefix.ljust(NAME_END, "9")
 
 
 def _to_digits(text: str, width: int) -> str:

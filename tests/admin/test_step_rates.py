@@ -11,6 +11,7 @@ from django.contrib.admin.utils import quote
 from django.urls import reverse
 from prometheus_client import CollectorRegistry
 
+from django_belay import client
 from django_belay.contract.actions import Cancel, Freeze, Reschedule
 from django_belay.contract.job import NewJob
 from django_belay.contrib.prometheus import BelayCollector
@@ -64,7 +65,7 @@ def test_backlog_is_that_of_the_quota_that_holds_the_jobs_back(belay_clock, quot
     park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 20, belay_clock.now())
     wait_for_index(5)
     with override_belay(RATES={"mail": quotas}):
-        assert [problem.key for problem in find_problems()] == keys
+        assert [problem.key for problem in find_problems()] == ["no-workers", *keys]
 
 
 @pytest.mark.parametrize("name", ["mail", "a/b <i>"])
@@ -84,7 +85,7 @@ def test_long_pause_is_a_warning_until_an_operator_lifts_it(viewer, belay_clock,
             7200, abs=1
         )
         assert "RetryAfter has paused" in page_text(viewer.get(OVERVIEW))
-        assert [url in client.get(OVERVIEW).content.decode() for client in (viewer, operator)] == [
+        assert [url in user.get(OVERVIEW).content.decode() for user in (viewer, operator)] == [
             False,
             True,
         ]
@@ -121,6 +122,19 @@ def test_backlog_includes_the_times_that_an_earlier_release_booked(belay_clock):
             wait_for_index(5)
             assert [usage.backlog for usage in read_usage(now)] == [timedelta(hours=hours)]
             storage().control(Cancel(), [job.job_id], now=now)
+
+
+def test_jobs_that_the_limit_has_room_for_are_due_without_a_worker(belay_clock):
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    park(StepLimit(name="mail", allowed=2, period_s=60, key_hash=hash_key("")), 5, belay_clock.now())
+    belay_clock.advance(30)
+    wait_for_index(5)
+    with override_belay(RATES={"mail": "2/m"}):
+        assert [(stats.ready, stats.scheduled) for stats in client.stats()] == [(2, 3)]
+        assert [(problem.key, problem.level) for problem in find_problems()] == [("no-workers", "error")]
+        age = registry.get_sample_value("belay_oldest_due_seconds", {"queue": "default"})
+    assert age == pytest.approx(30, abs=1)
 
 
 def test_nothing_is_shown_without_rates(viewer):

@@ -16,10 +16,10 @@ from django_belay.contract.job import Job, Step
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.limit_usage import Throttles
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
-from django_belay.engine.durable.calls.throttling import Throttles
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
@@ -266,6 +266,10 @@ class Attempt:
             transactions = await call(watch, in_job_thread=True)
         record = partial(steps.record_result, spec, await body(), transactions)
         return await call(record, in_job_thread=bool(transactions))
+
+    def was_kept_busy(self) -> bool:
+        """Return whether a task's work outside steps keeps the job from suspending. Any thread may ask."""
+        return any(coordinator.activity.was_kept_busy() for coordinator in list(self._coordinators.values()))
 
     def get_waited_s(self, step: str) -> float:
         """Return how long a running step has been blocked in durable calls while other tasks continued."""

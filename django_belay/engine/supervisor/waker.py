@@ -13,11 +13,11 @@ from typing import Final
 
 from django_belay.engine.services import Services
 from django_belay.exceptions import Contended
-from django_belay.records.step_limits import StepLimit
-from django_belay.records.step_lines import LEAD, QUEUE_END, get_queue_prefix
+from django_belay.records.step_limits import StepLimit, get_signatures
+from django_belay.records.step_lines import LEAD, SEARCH_INTERVAL, WaiterName, get_queue_prefix
 
-#: How often a worker checks for lines that are due. It is less than ``LEAD``, so that no unit waits for its job.
-INTERVAL_S: Final = 0.25
+#: How often a worker checks for lines that are due.
+INTERVAL_S: Final = SEARCH_INTERVAL.total_seconds()
 #: How often it reads every line. In between, it reads only those that have become due since its last read.
 FULL_INTERVAL_S: Final = 60.0
 #: Those reads overlap by this much, for slow commits and clocks that disagree.
@@ -77,7 +77,8 @@ def has_waiters(services: Services, queues: Collection[str]) -> bool:
 
     def is_at_front(limit: StepLimit) -> bool:
         prefixes = {get_queue_prefix(limit.key_hash, queue) for queue in queues}
-        return any(name[:QUEUE_END] in prefixes for name in services.storage.list_first_waiters(limit))
+        front = map(WaiterName.parse, services.storage.list_first_waiters(limit))
+        return any(name.queue in prefixes for name in front)
 
     limits = _list_limits(services, None)
     if any(map(is_at_front, limits)):
@@ -90,8 +91,7 @@ def has_waiters(services: Services, queues: Collection[str]) -> bool:
 def _list_limits(
     services: Services, due_at: datetime | None, since: datetime | None = None
 ) -> list[StepLimit]:
-    rates = services.options.rates
-    signatures = {name: StepLimit.from_rates(name, quotas, "").signature for name, quotas in rates.items()}
+    signatures = get_signatures(services.options.rates)
     return [
         StepLimit.from_signature(name, signatures.get(name, stored), key_hash)
         for name, key_hash, stored in services.storage.list_step_lines(signatures, due_at=due_at, since=since)

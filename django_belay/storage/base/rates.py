@@ -29,6 +29,10 @@ class RateStorage(Protocol):
         """
 
     @write(repeatable=True)
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        """Delete the ticket of a caller that has stopped waiting, but may not join the line soon."""
+
+    @write(repeatable=True)
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         """End the pauses whose buckets start with ``prefix``, and return the number of those buckets."""
 
@@ -76,4 +80,13 @@ class RateStorage(Protocol):
         """Wake a job for each unit that is free within ``lead``, except in the ``skipped`` queues.
 
         Return when to call this again: ``now`` to finish the search, or when a full limit will have room.
+        """
+
+    @read()
+    def count_unwoken_jobs(
+        self, signatures: Mapping[str, str], *, now: datetime
+    ) -> list[tuple[str, str, int, datetime]]:
+        """Count the parked jobs that their limits have room for, but that no worker is waking.
+
+        Each item has a queue, a state, the number of such jobs in one line, and since when they could have run.
         """

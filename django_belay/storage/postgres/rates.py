@@ -50,5 +50,9 @@ class RateMixin(StoreMixin):
         first, *others = (list(zip(expiries, counts, strict=True)) for expiries, counts, _, _ in rows)
         return Refusal(slices=first, ahead=rows[0][2], paused_until=rows[0][3], others=tuple(others))
 
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        params = {"ticket_bucket": limit.ticket_bucket, "first_ticket_key": get_first_ticket_key(now)}
+        self.session.run("drop_step_ticket", {**params, "ticket": ticket})
+
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         return len(set(self.session.run("lift_step_pauses", {"prefix": prefix, "now_ms": to_ms(now)})))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import Any
@@ -13,14 +13,15 @@ from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, resource_lock
 from django_belay.records import step_lines
 from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
-from django_belay.records.slices import to_ms
+from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_first_ticket_key, get_ticket_key
-from django_belay.records.step_lines import GROUP_END, QUEUE_END, LineState
-from django_belay.storage.base.waking import JobState, Search, Waiter, Wake
+from django_belay.records.step_lines import GROUP_END, LEAD, LineState, WaiterName
+from django_belay.storage.base.waiters import JobState, Waiter, Wake
+from django_belay.storage.base.waking import MAX_UNATTENDED, Preview, Search
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.claims import MAX_WAIT_MS
 from django_belay.storage.postgres.locks import timeout_params
-from django_belay.storage.postgres.session import Rows, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.session import Params, Rows, StoreMixin, Transaction, atomically
 
 
 class StepLineMixin(StoreMixin):
@@ -39,12 +40,12 @@ class StepLineMixin(StoreMixin):
     def join_step_line(
         self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
-        state = LineState.start(limit, now)
-        state.floors[name[:QUEUE_END]] = step_lines.get_floor(name)
+        state, parsed = LineState.start(limit, now), WaiterName.parse(name)
+        state.add(parsed)
         params = _get_params(limit, now=now, name=name, waiter=_dump(waiter), state=_dump(asdict(state)))
         params |= {"ticket": ticket, "first_ticket_key": get_first_ticket_key(now)}
         params |= {
-            "job_scope": job_scope(step_lines.get_job_id(name)),
+            "job_scope": job_scope(parsed.job_id),
             "notice": _dump({"until": waiter["until"]}),
         }
         self.session.run_together(["lock_step_line", "join_step_line", "make_step_line_due"], params)
@@ -55,7 +56,7 @@ class StepLineMixin(StoreMixin):
 
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
         front = _read_waiters(self.session.run("read_front", _get_params(limit)))
-        return [waiter.name for waiter in front if waiter.wants_unit(limit)]
+        return [waiter.name.text for waiter in front if waiter.wants_unit(limit)]
 
     def list_step_lines(
         self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
@@ -86,7 +87,7 @@ class StepLineMixin(StoreMixin):
             if not stored():
                 return None
             state = LineState(**stored()[0][0])
-            search = Search(_Reader(transaction, limit), limit, state, lead=lead, now=now)
+            search = Search(_Reader(transaction.run, limit), limit, state, lead=lead, now=now)
             search.run(lambda bucket, *_: {row[0]: row[1] for row in counters[bucket]()}, skipped)
             wakes = _dump([_encode_wake(wake) for wake in search.wakes])
             result = {
@@ -100,17 +101,42 @@ class StepLineMixin(StoreMixin):
 
         return atomically(self.session, operation, retry_lock_timeout=False)
 
+    def count_unwoken_jobs(
+        self, signatures: Mapping[str, str], *, now: datetime
+    ) -> list[tuple[str, str, int, datetime]]:
+        def read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
+            rows = self.session.run("read_counters", {"bucket": bucket, "first": first, "last": last})
+            return {row[0]: row[1] for row in rows}
+
+        params = {
+            "line_scope": LINE_SCOPE,
+            "signatures": _dump(signatures),
+            "due_ms": to_ms(now - LEAD),
+            "limit": MAX_UNATTENDED,
+        }
+        counts = []
+        for (payload,) in self.session.run("list_unattended_lines", params):
+            state = LineState(**payload)
+            limit = state.get_limit(signatures)
+            preview = Preview(_Reader(self.session.run, limit), limit, state, lead=timedelta(0), now=now)
+            counts += preview.count(read_counts)
+        return counts
+
 
 class _Reader:
-    def __init__(self, transaction: Transaction, limit: StepLimit) -> None:
-        self._transaction, self._scope = transaction, step_lines.get_scope(limit.name)
+    def __init__(self, run: Callable[[str, Params], Rows], limit: StepLimit) -> None:
+        self._run, self._scope = run, step_lines.get_scope(limit.name)
 
     def read_waiters(self, after: str, last: str, *, groups: int, depth: int) -> list[Waiter]:
         params = {"after": after, "last": last, "width": GROUP_END, "groups": groups, "depth": depth}
-        return _read_waiters(self._transaction.run("read_waiters", {"scope": self._scope, **params}))
+        return _read_waiters(self._run("read_waiters", {"scope": self._scope, **params}))
 
     def read_jobs(self, job_ids: Sequence[int]) -> list[JobState]:
-        return [JobState(*row) for row in self._transaction.run("read_job_states", {"ids": list(job_ids)})]
+        return [JobState(*row) for row in self._run("read_job_states", {"ids": list(job_ids)})]
+
+    def find_first_due(self, queue: str, priority: int, *, after_ms: int, now: datetime) -> int | None:
+        params = {"queue": queue, "priority": priority, "first_ready_at": from_ms(after_ms + 1), "now": now}
+        return next((to_ms(ready_at) for (ready_at,) in self._run("find_first_due", params)), None)
 
 
 def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
@@ -129,14 +155,14 @@ def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
 
 
 def _read_waiters(rows: Rows) -> list[Waiter]:
-    return [Waiter(name, payload, JobState(*job)) for name, payload, *job in rows]
+    return [Waiter.read(WaiterName.parse(name), payload, JobState(*job)) for name, payload, *job in rows]
 
 
 def _encode_wake(wake: Wake) -> dict[str, Any]:
-    name, _, job = wake.waiter
+    name, job = wake.waiter.name, wake.waiter.job
     return {
-        "id": step_lines.get_job_id(name),
-        "name": name,
+        "id": name.job_id,
+        "name": name.text,
         "state": job.state,
         "until": job.ready_at,
         "ready_at": wake.ready_at,

@@ -92,6 +92,31 @@ def test_wait_parks_when_another_job_needs_its_connection(make_child, function):
     assert worker.bench.storage.get_job(run.job.id).attempt == 0
 
 
+@pytest.mark.parametrize("is_polling", [False, True])
+def test_job_that_is_asked_to_park_asks_again_only_if_work_outside_steps_prevents_it(make_child, is_polling):
+    runs, calls = [], []
+
+    @step(rate="fast")
+    async def fetch(number):
+        calls.append(number)
+        await asyncio.sleep(0 if is_polling else 2)  # This outlasts the wait of the calls that have left.
+
+    async def poll():
+        while is_polling and len(calls) < 5:
+            await asyncio.sleep(0.01)
+
+    async def main():
+        runs.append(1)
+        await asyncio.gather(poll(), *map(fetch, range(5)))
+
+    worker = make_child(main, rates=RATES)
+    slots, job_id = worker.bench.services.held_slots, worker.add()
+    slots.on_held = lambda: len(runs) == 1 and slots.park_all()
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert (len(runs), len(calls)) == (1 if is_polling else 2, 5)
+
+
 def test_one_run_that_can_park_frees_a_connection(clock, monkeypatch):
     slots, runs = HeldSlots(), [Mock() for _ in range(4)]
     runs[3].holds_scarce_resource.return_value = False
@@ -151,6 +176,13 @@ def test_longest_turn_parks_first_and_longest_wait_last(clock):
     assert slots.find_excess(4) is runs[3]
     slots.park(runs[3])
     assert slots.find_excess(1) is None
+
+
+@pytest.mark.parametrize("is_for_limit", [False, True])
+def test_only_slot_is_given_up_by_a_wait_for_a_limit_but_not_by_a_backoff(clock, is_for_limit):
+    slots, run = HeldSlots(), Mock()
+    slots.set_held(run, Hold(True, 0, clock.now(), is_for_limit))
+    assert (slots.find_excess(1), slots.find_excess(2)) == (run if is_for_limit else None, None)
 
 
 @pytest.mark.slow

@@ -11,15 +11,25 @@ from django_belay import step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.names import job_scope
 from django_belay.engine.durable.calls.throttling import FIRST_FALLBACK, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
 from django_belay.exceptions import Contended, StorageError
-from django_belay.records.reserved import DUE_SCOPE, LINE_SCOPE
+from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import get_scope
-from django_belay.storage.base import Claimed, ClaimRound, Demand, JobFilter, NewStep, QueueRow, waking
+from django_belay.storage.base import (
+    Claimed,
+    ClaimRound,
+    Demand,
+    JobFilter,
+    NewStep,
+    QueueRow,
+    late_jobs,
+    waking,
+)
 from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import claim_under_limits, claim_unlimited
 from tests.behaviour.workbench import Workbench
@@ -169,6 +179,88 @@ def test_woken_job_does_not_wait_for_one_that_has_yet_to_start(site):
     assert site.calls == ["a", "a"]
 
 
+def claim_in_order(site, queue="default"):
+    now = site.clock.now()
+    round_ = ClaimRound(leased_by="site:3:1", lease_until=now + CYCLE)
+    demands = [Demand(queue=queue, take=1)]
+    while jobs := claim_unlimited(site.store, round_, demands=demands, now=now).jobs:
+        yield jobs[0]
+
+
+def test_woken_job_keeps_its_place_behind_a_higher_priority(site):
+    site.add("woken", 3)
+    for name, priority in ("later", 0), ("urgent", -1):
+        site.add(name, priority=priority, queues=[])
+    site.clock.advance(CYCLE)
+    waker.wake_due(site.bench.services)
+    assert [job.input["name"] for job in claim_in_order(site)] == ["urgent", "woken", "woken", "later"]
+
+
+def test_woken_job_adds_nothing_to_the_delay_of_its_queue(site):
+    site.add("first")
+    site.add("woken", 6)
+    for _ in range(2):
+        site.clock.advance(CYCLE)
+        due_at = site.clock.now() - timedelta(seconds=2)
+        site.add("other", ready_at=due_at, queues=[])
+        waker.wake_due(site.bench.services)
+        *woken, other = claim_in_order(site)
+        assert other.input["name"] == "other"
+        assert [to_ms(job.ready_at) for job in woken] == [to_ms(due_at) - 1] * 2
+
+
+@pytest.mark.parametrize(("rate_key", "order"), [(None, ["loop", "other"]), ("name", ["other", "loop"])])
+def test_job_that_has_had_a_turn_keeps_its_place_unless_the_limit_is_per_key(site, rate_key, order):
+    rates = {"own": (Rate(allowed=1, period_s=60, strict=True, per_key=bool(rate_key)),)}
+    bench = Workbench(site.store, site.clock, rates=rates)
+    call = step(name="call", rate="own", rate_key=rate_key)(lambda name: site.clock.advance(1) and None)
+    bench.define(lambda name: [call(name), call(name)])
+    for name in "loop", "other":
+        bench.add(input={"name": name})
+        site.clock.advance(1)
+    bench.run()
+    site.clock.advance(CYCLE)
+    waker.wake_due(bench.services)
+    assert [job.input["name"] for job in claim_in_order(site)] == order
+
+
+def test_only_the_first_job_of_a_line_is_due_when_there_is_room(site):
+    first, second = (site.store.get_job(job_id).ready_at for job_id in site.add("a", 2))
+    assert timedelta(seconds=60) < first - site.clock.now() < CYCLE
+    assert second - first == FIRST_FALLBACK
+
+
+@pytest.mark.parametrize("was_paused", [False, True])
+def test_jobs_that_nothing_wakes_are_counted_once_there_is_room(site, was_paused):
+    def count():
+        found = site.store.count_unwoken_jobs({"api": "2/60"}, now=site.clock.now())
+        return sorted((queue, state, jobs) for queue, state, jobs, _ in found)
+
+    cancelled = site.add("cancelled", 3)
+    site.add("a", 3)
+    site.add("b", queue="other")
+    site.control(Cancel(), cancelled)
+    waker.wake_due(site.bench.services, QUEUES if was_paused else ())
+    assert count() == []
+    site.clock.advance(CYCLE)
+    assert count() == count() == [("default", "ready", 2), ("other", "ready", 1)]
+    site.serve(2)
+    assert count() == []
+
+
+def test_job_that_the_previous_release_woke_uses_its_ticket(site):
+    site.control(Cancel(), site.add("parked", 4)[:1])
+    site.clock.advance(CYCLE)
+    waker.wake_due(site.bench.services)
+    for job in site.store.list_jobs(JobFilter(states=["ready"]), limit=4):
+        notice = site.store.find_signal([job_scope(job.id)], IN_LINE).payload
+        notice = {name: value for name, value in notice.items() if name != "ticket"}
+        site.store.put_signal(job_scope(job.id), IN_LINE, notice, now=site.clock.now())
+    site.work()
+    refusal = site.store.take_step_unit(LIMIT, 2**62, lifetime_s=0, now=site.clock.now())
+    assert (site.calls, refusal.ahead) == (["parked"] * 2, 0)
+
+
 def test_cancelled_backlog_delays_nobody(site, monkeypatch):
     monkeypatch.setattr(waking, "MAX_READ", 3)
     ids = site.add("cancelled", 12)
@@ -288,6 +380,14 @@ def test_queue_without_a_worker_takes_one_turn(site):
     assert site.tick(2) + site.serve()[0] == ["unserved"] * 4
 
 
+def test_fair_queue_without_a_worker_takes_one_turn_however_many_tenants_it_has(site):
+    for tenant in range(40):
+        site.add(str(tenant), queue="fair")
+    site.add("a", 9)
+    assert site.serve(5, queues=["default"]) == [["a"], *[["a", "a"]] * 4]
+    assert len(list(chain(*site.serve(21)))) == 40
+
+
 @pytest.mark.parametrize("queue", ["fair", "keyed"])
 def test_blocked_tenant_delays_the_others_once_by_a_few_seconds(site, queue):
     site.add("blocked", 6, queue=queue)
@@ -299,7 +399,7 @@ def test_blocked_tenant_delays_the_others_once_by_a_few_seconds(site, queue):
 
 
 def test_many_blocked_tenants_do_not_stop_a_queue(site, monkeypatch):
-    monkeypatch.setattr(waking, "MAX_WATCHED", 2)
+    monkeypatch.setattr(late_jobs, "MAX_WATCHED", 2)
     for tenant in "xy":
         site.add(tenant, 2, queue="keyed")
     block(site, "keyed", "xy")
@@ -428,6 +528,7 @@ def test_job_that_joins_after_a_pause_is_lifted_is_woken(site, monkeypatch):
 
 
 def test_job_that_nothing_wakes_asks_again_and_keeps_its_place(site):
+    site.add("first")
     site.add("a", 3)
     site.clock.advance(FIRST_FALLBACK)
     site.add("b", 4)
@@ -493,6 +594,20 @@ def test_jobs_wake_themselves_while_the_journal_has_an_older_owner(remote_store,
     assert (list(chain(*site.serve(4))), site.runs) == (["a"] * 7, 14)
     with pytest.raises(StorageError, match="cannot lift a pause"):
         remote_store.lift_step_pauses(LIMIT.pause_bucket, now=clock.now())
+
+
+def test_line_works_with_an_owner_of_the_previous_release(remote_store, clock, monkeypatch):
+    async def main():
+        await asyncio.gather(*(asyncio.to_thread(site.call, name) for name in "ab"))
+
+    for name in "count_unwoken_jobs", "drop_step_ticket":
+        monkeypatch.delitem(dispatcher.OPERATIONS, name)
+    site = Site(remote_store, clock)
+    site.bench.define(main, "tasks")
+    site.bench.add("tasks")
+    site.work()
+    assert remote_store.count_unwoken_jobs({}, now=clock.now() + CYCLE) == []
+    assert site.serve() == [["a", "b"]]
 
 
 def test_older_owner_counts_one_quota_and_refuses_several(remote_store, clock, monkeypatch):

@@ -39,6 +39,7 @@ READS_ALL_HISTORY = {
     **because("It must find every expired lease, and runs once per sweep.", "find_expired"),
     **because("It is the fallback for a fair queue without its index.", "find_turns_unindexed"),
     **because("It must find every line, and a worker runs it once a minute.", "list_step_lines"),
+    **because("It must find every line, and runs only when statistics are read.", "list_unattended_lines"),
     **because("Pruning must find every old row, and runs rarely.", "prune_rate", "prune_signals"),
     **because(
         "It must find a row at any position, and runs at most once per sweep.",
@@ -194,7 +195,7 @@ def make_values(job_id: int) -> dict[str, Any]:
         "serial_keys": [key], "current_keys": [f"$debounce:{key}"], "next_keys": [f"$debounce-next:{key}"],
         "prefix": f"{key}:", "prefixes": [f"{key}:"], "ticket_bucket": f"$ticket:{key}", "ticket": 10**6,
         "first_ticket_key": 10**5, "line_scope": "$rate_line", "line": key, "signatures": "{}",
-        "due_scope": "$rate_due", "since_ms": 10**5, "due_ms": 10**6,
+        "due_scope": "$rate_due", "since_ms": 10**5, "due_ms": 10**6, "first_ready_at": recent[0],
     }  # fmt: skip
 
 

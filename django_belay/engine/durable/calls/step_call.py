@@ -457,7 +457,7 @@ class StepCall:
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
         if isinstance(backoff, Throttled):
-            return partial(LimitTimer, self._attempt, backoff.retry_at, backoff.until)
+            return partial(LimitTimer, self._attempt, backoff.find_retry_time, backoff.until)
         return partial(Timer, self._attempt, backoff.until)
 
     def _note_wait(self, until: datetime) -> None:

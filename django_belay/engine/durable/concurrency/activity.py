@@ -91,6 +91,7 @@ class JobActivity:
         self._blocked_in_threads: set[BlockedCall] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
+        self._busy_at = 0.0
         self.reactions: list[Reaction] = []
 
     def add(self, call: BlockedCall) -> None:
@@ -193,7 +194,13 @@ class JobActivity:
         is_unproven = needed and not any(map(continues_alone, needed))
         if is_unproven and collect_garbage(since=(self.progressed_at + monotonic()) / 2):
             busy &= self._find_busy(contexts=tasks.find_contexts(self._root))
+        if busy and not is_recent:
+            self._busy_at = monotonic()
         return bool(busy)
+
+    def was_kept_busy(self) -> bool:
+        """Return whether work that the job needs has kept it from suspending since its last durable call."""
+        return self._busy_at > self.progressed_at
 
     def _report_abandoned(self) -> None:
         gc.collect()

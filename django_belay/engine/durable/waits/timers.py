@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime, tzinfo
 from functools import partial
 
@@ -40,13 +41,18 @@ class Timer(Wait[None]):
 
 
 class LimitTimer(Timer):
-    """A task's wait for a step's rate limit. It ends at ``until`` only while the job runs."""
+    """A task's wait for a step's rate limit. While the job runs, it ends at the time that ``find_end`` returns."""
 
     must_park = True
 
-    def __init__(self, attempt: Attempt, until: datetime, deadline: datetime) -> None:
-        super().__init__(attempt, until)
-        self.deadline = deadline
+    def __init__(self, attempt: Attempt, find_end: Callable[[], datetime | None], deadline: datetime) -> None:
+        super().__init__(attempt, deadline)
+        self._find_end = find_end
+
+    def poll(self) -> bool:
+        end = self._find_end()
+        self._until = end or self._until
+        return end is not None and super().poll()
 
 
 class Sleep(Timer):

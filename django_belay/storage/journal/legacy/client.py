@@ -100,6 +100,10 @@ class OlderOwnerFallbacks(JournalOperations):
         paused_until = to_ms(now + timedelta(seconds=30))
         return Refusal(slices=[], ahead=0, paused_until=paused_until, others=tuple([] for _ in limit.others))
 
+    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        with suppress(UnknownOperation):  # It expires within seconds.
+            super().drop_step_ticket(limit, ticket, now=now)
+
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         try:
             return super().lift_step_pauses(prefix, now=now)
@@ -157,6 +161,14 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().wake_step_waiters(limit, skipped=skipped, lead=lead, now=now)
         except UnknownOperation:
             return None
+
+    def count_unwoken_jobs(
+        self, signatures: Mapping[str, str], *, now: datetime
+    ) -> list[tuple[str, str, int, datetime]]:
+        try:
+            return super().count_unwoken_jobs(signatures, now=now)
+        except UnknownOperation:
+            return []
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         results = call_released_operations(self, action, job_ids, now)

@@ -65,6 +65,10 @@ class RateOperations(Operations):
         return None
 
     @atomic("debit_rate")
+    def drop_step_ticket(self, txn: Transaction, limit: StepLimit, ticket: int, *, now: datetime) -> None:
+        delete_ticket(txn, limit, ticket)
+
+    @atomic("debit_rate")
     def lift_step_pauses(self, txn: Transaction, prefix: str, *, now: datetime) -> int:
         pauses = {
             key: row["bucket"]

@@ -8,9 +8,9 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from django_belay.contract.admission import Partition, admit_under_global_limit
 
@@ -18,6 +18,7 @@ from .row import Row
 
 # priority, ready_at with nulls first, order, id
 Entry: TypeAlias = tuple[int, int, int, int]
+_Item = TypeVar("_Item", Entry, tuple[Entry, str])
 _NULL: Final = -(2**63)
 
 
@@ -30,6 +31,16 @@ def make_entry(row: Row) -> Entry:
     """Return the heap entry that determines a job's position in the claim order."""
     ready_at = row["ready_at"]
     return (row["priority"], _NULL if ready_at is None else ready_at, row["order"] or 0, row["id"])
+
+
+def _walk(heap: list[_Item]) -> Iterator[_Item]:
+    """Yield the items of a heap in order, without changing it."""
+    candidates = [(heap[0], 0)] if heap else []
+    while candidates:
+        item, index = heapq.heappop(candidates)
+        yield item
+        for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
+            heapq.heappush(candidates, (heap[child], child))
 
 
 class ReadyQueue:
@@ -67,6 +78,27 @@ class ReadyQueue:
             for row in rows
             if row and row["queue"] == self._queue and is_claimable(row) and make_entry(row)[1] <= now_ms
         ]
+
+    def find_first(self, priority: int, after_ms: int, now_ms: int, *, limit: int) -> int | None:
+        """Return the earliest time after ``after_ms`` at which a job of a priority became due.
+
+        If more than ``limit`` entries precede that job, return a lower bound.
+        """
+        self._collect_due(now_ms)
+        first: tuple[int, ...] = (priority, now_ms + 1)
+        for head, key in _walk(self._heads):
+            if head >= first:
+                break
+            for entry in _walk(self._due.get(key, [])):
+                limit -= 1
+                if limit < 0:
+                    return after_ms + 1
+                if entry >= first:
+                    break
+                row = self._find(entry[3]) if entry[:2] > (priority, after_ms) else None
+                if row and row["queue"] == self._queue and is_claimable(row) and make_entry(row) == entry:
+                    first = entry
+        return first[1] if first[1] <= now_ms else None
 
     def take(
         self,

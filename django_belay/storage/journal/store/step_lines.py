@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import asdict
@@ -15,8 +16,10 @@ from django_belay.records import step_lines
 from django_belay.records.reserved import IN_LINE, LINE_SCOPE
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import StepLimit
-from django_belay.records.step_lines import GROUP_END, QUEUE_END, LineState
-from django_belay.storage.base.waking import JobState, Search, Waiter, Wake
+from django_belay.records.step_lines import LineState, WaiterName
+from django_belay.storage.base import waking
+from django_belay.storage.base.waiters import JobState, Waiter, Wake
+from django_belay.storage.base.waking import Preview, Search
 
 from .operations import Operations, atomic, locked
 from .rates import delete_ticket, put_ticket
@@ -49,12 +52,12 @@ class StepLineOperations(Operations):
         ticket: int,
         now: datetime,
     ) -> None:
+        parsed = WaiterName.parse(name)
         delete_ticket(txn, limit, ticket)
         write_signal(txn, step_lines.get_scope(limit.name), name, waiter)
-        write_signal(txn, job_scope(step_lines.get_job_id(name)), IN_LINE, {"until": waiter["until"]})
+        write_signal(txn, job_scope(parsed.job_id), IN_LINE, {"until": waiter["until"]})
         state = _read_state(txn, limit) or LineState.start(limit, now)
-        queue, floor = name[:QUEUE_END], step_lines.get_floor(name)
-        state.floors[queue] = min(floor, state.floors.get(queue, floor))
+        state.add(parsed)
         _make_due(txn, limit, state)
 
     @atomic("debit_rate")
@@ -66,7 +69,7 @@ class StepLineOperations(Operations):
     def list_first_waiters(self, txn: Transaction, limit: StepLimit) -> list[str]:
         row = txn.table_row("signals", signal_key(LINE_SCOPE, limit.identity))
         front = _Reader(txn, limit).get_waiters(row["payload"]["front"] if row else [])
-        return [waiter.name for waiter in front if waiter.wants_unit(limit)]
+        return [waiter.name.text for waiter in front if waiter.wants_unit(limit)]
 
     @locked
     def list_step_lines(
@@ -97,13 +100,27 @@ class StepLineOperations(Operations):
         search.run(txn.memory.read_counts, skipped)
         for wake in search.wakes:
             _wake(txn, limit, wake)
-        for name in (*search.stale, *(wake.waiter.name for wake in search.wakes)):
+        for name in (*search.stale, *(wake.waiter.name.text for wake in search.wakes)):
             txn.drop("signals", signal_key(step_lines.get_scope(limit.name), name))
         if state.floors:
             write_signal(txn, LINE_SCOPE, limit.identity, asdict(state))
         else:
             txn.drop("signals", signal_key(LINE_SCOPE, limit.identity))
         return search.room_at
+
+    @locked
+    def count_unwoken_jobs(
+        self, txn: Transaction, signatures: Mapping[str, str], *, now: datetime
+    ) -> list[tuple[str, str, int, datetime]]:
+        signals = self.memory.state.signals
+        states = (LineState(**signals[key]["payload"]) for key in signals.list_keys(LINE_SCOPE))
+        unattended = (state for state in states if waking.is_unattended(state, signatures, now))
+        counts = []
+        for state in heapq.nsmallest(waking.MAX_UNATTENDED, unattended, key=lambda state: state.due):
+            limit = state.get_limit(signatures)
+            preview = Preview(_Reader(txn, limit), limit, deepcopy(state), lead=timedelta(0), now=now)
+            counts += preview.count(txn.memory.read_counts)
+        return counts
 
 
 def _read_state(txn: Transaction, limit: StepLimit) -> LineState | None:
@@ -119,30 +136,31 @@ def _make_due(txn: Transaction, limit: StepLimit, state: LineState) -> None:
 
 
 def _wake(txn: Transaction, limit: StepLimit, wake: Wake) -> None:
-    row = txn.get(step_lines.get_job_id(wake.waiter.name))
+    row = txn.get(wake.waiter.name.job_id)
     if row["state"] == "paused":
         txn.edit(row)["ready_at"] = txn.to_due_ms(wake.ready_at)
     else:
         change(txn, row, transition.wake(wake.ready_at))
     if wake.ticket is not None:
         put_ticket(txn, limit, wake.ticket, wake.lifetime_s)
+    if wake.notice is not None:
         write_signal(txn, job_scope(row["id"]), IN_LINE, wake.notice)
 
 
 class _Reader:
     def __init__(self, txn: Transaction, limit: StepLimit) -> None:
         self._signals, self._jobs = txn.memory.state.signals, txn.indexes.open
+        self._get_ready_queue = txn.indexes.get_ready_queue
         self._prefix = signal_key(step_lines.get_scope(limit.name), "")
 
     def read_waiters(self, after: str, last: str, *, groups: int, depth: int) -> list[Waiter]:
         return self.get_waiters(self._list_names(after, last, groups, depth))
 
     def get_waiters(self, names: Sequence[str]) -> list[Waiter]:
-        jobs = self.read_jobs([step_lines.get_job_id(name) for name in names])
+        found = [WaiterName.parse(name) for name in names if self._prefix + name in self._signals]
         return [
-            Waiter(name, self._signals[self._prefix + name]["payload"], job)
-            for name, job in zip(names, jobs, strict=True)
-            if self._prefix + name in self._signals
+            Waiter.read(name, self._signals[self._prefix + name.text]["payload"], job)
+            for name, job in zip(found, self.read_jobs([name.job_id for name in found]), strict=True)
         ]
 
     def read_jobs(self, job_ids: Sequence[int]) -> list[JobState]:
@@ -159,6 +177,9 @@ class _Reader:
             for row in map(self._jobs.get, job_ids)
         ]
 
+    def find_first_due(self, queue: str, priority: int, *, after_ms: int, now: datetime) -> int | None:
+        return self._get_ready_queue(queue).find_first(priority, after_ms, to_ms(now), limit=waking.MAX_READ)
+
     def _list_names(self, after: str, last: str, groups: int, depth: int) -> list[str]:
         names: list[str] = []
         for _ in range(groups):
@@ -166,6 +187,6 @@ class _Reader:
             found = (key.removeprefix(self._prefix) for key in keys if key in self._signals)
             if (head := next(found, None)) is None:
                 break
-            after = step_lines.get_last_name(head[:GROUP_END])
+            after = step_lines.get_last_name(WaiterName.parse(head).group)
             names += [head, *takewhile(after.__ge__, islice(found, depth - 1))]
         return names

@@ -1,5 +1,5 @@
 -- read_waiters · the primary keys of belay_signals and belay_jobs
--- See LineReader in storage.base.waking. A loose index scan finds the first waiter of each group.
+-- See LineReader in storage.base.waiters. A loose index scan finds the first waiter of each group.
 -- The series make the planner use the index, whatever the statistics.
 WITH RECURSIVE heads AS (
   SELECT NULL::text AS name, %(after)s::text AS last, 0 AS number

@@ -26,7 +26,7 @@ wakes AS MATERIALIZED (
   ON CONFLICT (bucket, window_start) DO UPDATE SET count = excluded.count
 ), notices AS (
   INSERT INTO belay_signals (scope, name, payload, inserted_at)
-  SELECT 'job:' || w.id, %(in_line)s::text, w.notice, %(now)s::timestamptz FROM woken AS w WHERE w.ticket_key IS NOT NULL
+  SELECT 'job:' || w.id, %(in_line)s::text, w.notice, %(now)s::timestamptz FROM woken AS w WHERE w.notice IS NOT NULL
   ON CONFLICT (scope, name) DO UPDATE SET payload = excluded.payload
 ), gone AS MATERIALIZED (
   SELECT s.tid FROM unnest(%(stale)s::text[] || ARRAY (SELECT w.name FROM woken AS w)) AS n (name),

@@ -1,0 +1,159 @@
+"""The state that the rate-limited calls of one run share. See ``throttling``."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING
+
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.stopwatch import Stopwatch
+from django_belay.exceptions import Park, Snooze
+from django_belay.records import step_lines
+from django_belay.records.reserved import FAILED, THROTTLED
+from django_belay.records.slices import from_ms
+from django_belay.records.step_history import read_value
+from django_belay.records.step_limits import StepLimit
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+
+
+class Stage(Enum):
+    """Where a run stands with a limit. From each stage, a refused call can lead to ``LEAVING``."""
+
+    #: It has no claim on the limit.
+    NEW = auto()
+    #: An earlier run parked for the limit. The next call finds out whether it is ``WOKEN`` or, if not, ``NEW``.
+    RESUMED = auto()
+    #: It is the job's turn, so its next call goes first. It is then ``GRANTED``.
+    WOKEN = auto()
+    #: It may wait in place for the rest of its grant, although other jobs are parked.
+    GRANTED = auto()
+    #: A call was left to park, and all others follow it. If the job keeps running, it is ``WOKEN`` in time.
+    LEAVING = auto()
+
+
+@dataclass(slots=True, kw_only=True)
+class Departure:
+    """What a job needs to join a line when it parks, or to ask again if other tasks keep it running.
+
+    Attributes:
+        name: The name of its waiter.
+        until: When it resumes if nothing wakes it.
+        room_at: When the limit should have room.
+        was_asked: Whether the worker asked the job to park.
+        looked_at: When the run last looked for parked jobs.
+        retry_at: When its calls ask again, once that has been decided.
+    """
+
+    limit: StepLimit
+    name: str
+    units: int
+    ticket: int
+    until: datetime
+    left_at: datetime
+    room_at: datetime
+    was_asked: bool
+    looked_at: datetime
+    retry_at: datetime | None = None
+
+
+@dataclass(eq=False)
+class Usage:
+    """One run's use of a limit and key. The locks let one call wait at a time, however many tasks the job has.
+
+    Attributes:
+        calls: The names of the calls, including replayed ones.
+        waiting: Those that are waiting in place or for a lock.
+        served: The units taken since the run began or last left a call to park.
+        since: When the job first parked for its next unit, which gives it its place in the line.
+        until: The time to resume that was last recorded for that wait.
+        departure: Set in the stage ``LEAVING``.
+        keeps_place: Whether the job returns to the place in its queue from which it was claimed.
+        front: The parked jobs that were next when the run last looked.
+    """
+
+    stage: Stage = Stage.NEW
+    calls: set[str] = field(default_factory=set)
+    waiting: set[str] = field(default_factory=set)
+    served: int = 0
+    since: datetime | None = None
+    until: datetime | None = None
+    departure: Departure | None = None
+    keeps_place: bool = True
+    front: Sequence[step_lines.WaiterName] | None = None
+    thread_lock: threading.Lock = field(default_factory=threading.Lock)
+    task_locks: defaultdict[object, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+
+    @property
+    def has_grant(self) -> bool:
+        return self.stage in (Stage.WOKEN, Stage.GRANTED)
+
+    def note_unit(self, limit: StepLimit) -> None:
+        self.served += 1
+        self.since = self.until = None
+        if self.stage is Stage.WOKEN:
+            self.stage = Stage.GRANTED
+        # There can be more keys than slots. If each job kept its place, the first would never let the others start.
+        self.keeps_place = not limit.is_per_key
+
+    def leave(self, departure: Departure) -> None:
+        self.stage, self.departure, self.served = Stage.LEAVING, departure, 0
+
+
+class Throttles:
+    """The limits that a run uses.
+
+    Attributes:
+        usage: The use of each limit, by its ``identity``.
+    """
+
+    def __init__(self, history: History) -> None:
+        self.usage: defaultdict[str, Usage] = defaultdict(Usage)
+        self._all_waits = Stopwatch()
+        self._nested_waits: dict[str, Stopwatch] = {}
+        records = [
+            read_value(step) for step in list(history.steps.values()) if step.name.startswith(THROTTLED)
+        ]
+        for record in records:
+            is_open = history.steps.keys().isdisjoint((record["call"], FAILED + record["call"]))
+            # The records of 1.2 have no "since". Its jobs start anew at the time that they booked.
+            if is_open and "since" in record:
+                since, until = from_ms(record["since"]), from_ms(record["until"])
+                self.usage[record["booking"]] = Usage(Stage.RESUMED, since=since, until=until)
+
+    def join_lines(self, attempt: Attempt, error: BaseException) -> None:
+        """If ``error`` parks the job, join the line of each limit that it waits for. This blocks."""
+        if not isinstance(error, Park | Snooze):
+            return
+        job, ready_at = attempt.run.job, error.until if isinstance(error, Snooze) else error.deadline
+        # A call that has lost a race no longer waits.
+        awaited = {ready_at, *(wait.deadline for wait in attempt.parked_on)}
+        for usage in list(self.usage.values()):
+            if ready_at and (departure := usage.departure) and departure.until in awaited:
+                place = (job.ready_at or job.inserted_at) if usage.keeps_place else None
+                waiter = step_lines.build_waiter(ready_at, job.leased_by, departure.units, place)
+                join = partial(attempt.services.storage.join_step_line, ticket=departure.ticket)
+                with attempt.run.engine():
+                    attempt.write(join, departure.limit, departure.name, waiter)
+
+    @contextmanager
+    def waiting(self, parents: Sequence[str]) -> Iterator[None]:
+        """Measure the wait of a call inside these steps."""
+        with self._all_waits, ExitStack() as stack:
+            for parent in parents:
+                stack.enter_context(self._nested_waits.setdefault(parent, Stopwatch()))
+            yield
+
+    def get_waits_outside_s(self, step: str) -> float:
+        """Return for how long only calls outside a step have waited, which must not extend its timeout."""
+        nested = self._nested_waits.get(step)
+        return self._all_waits.elapsed_s - (nested.elapsed_s if nested else 0.0)
