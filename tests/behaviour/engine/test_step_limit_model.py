@@ -1,0 +1,44 @@
+"""Random mixes of queues, jobs and outages around a step's rate limit, in virtual time.
+
+``tests/behaviour/simulation/`` has the mixes and the four rules. ``BELAY_LIMIT_SEEDS=500`` searches more seeds, and
+``=120:121`` runs only one.
+"""
+
+import os
+import random
+from contextlib import closing
+
+import pytest
+
+from tests.behaviour.simulation.mix import make_mix
+from tests.behaviour.simulation.rules import RULES
+from tests.behaviour.simulation.site import Site
+from tests.behaviour.simulation.virtual_time import VirtualTime
+
+pytestmark = [pytest.mark.slow, pytest.mark.every_case]
+
+#: Without a worker, seed 4 has no due rows. Seed 50 has standing work, and seed 104 an import in a single slot.
+QUICK_SEEDS, FULL_SEEDS = (4, 50, 104), 30
+
+
+def list_seeds():
+    if wanted := os.environ.get("BELAY_LIMIT_SEEDS"):
+        return range(*map(int, wanted.split(":")))
+    full = (
+        pytest.param(seed, marks=pytest.mark.full) for seed in range(FULL_SEEDS) if seed not in QUICK_SEEDS
+    )
+    return [*QUICK_SEEDS, *full]
+
+
+@pytest.mark.parametrize("seed", list_seeds())
+@pytest.mark.parametrize("backend", ["journal", "postgres"])
+def test_waiting_job_is_served_and_seen(request, monkeypatch, backend, seed):
+    mix, storage = make_mix(seed), request.getfixturevalue(f"{backend}_store")
+    monkeypatch.setattr("django_belay.contract.backoff.random", random.Random(seed))
+    monkeypatch.setattr("django_belay.engine.supervisor.waker.random", random.Random(seed))
+    with closing(VirtualTime()) as loop:
+        loop.install(monkeypatch)
+        site = Site(mix, storage, loop)
+        site.run()
+        broken = [sentence for rule in RULES for sentence in rule(site)]
+    assert not broken, f"{' '.join(broken)}\n{mix}"

@@ -1,0 +1,102 @@
+"""The queues, limit, jobs and events that a seed stands for."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+
+from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.engine.options import QueueOptions
+
+#: The number of periods for which the backlog lasts.
+PERIODS = 18
+
+
+@dataclass(kw_only=True)
+class Queue:
+    """A queue, which has a worker of its own.
+
+    Attributes:
+        shape: How its backlog calls the limit: ``single`` calls, a ``loop`` or a ``gather``.
+        standing: The number of other jobs that it always has.
+        outage: What happens to it for a part of the time: ``pause``, ``stop``, ``crash`` or nothing.
+    """
+
+    name: str
+    slots: int
+    is_fair: bool
+    rate: Rate | None
+    shape: str
+    tenants: int
+    priority: int
+    standing: int
+    connections: int | None
+    outage: str | None
+
+    @property
+    def options(self) -> QueueOptions:
+        partition = Partition(column="input", key="tenant") if self.is_fair else None
+        limits = Limits(partition=partition, fair=self.is_fair, rate=self.rate)
+        return QueueOptions(limit=self.slots, limits=limits)
+
+
+@dataclass(kw_only=True)
+class Mix:
+    """Times are in seconds from the start.
+
+    Attributes:
+        keys: The number of keys of the limit, which belong to the tenants in turn.
+        step_s: The time that a limited call takes. That of a gather can be longer than the period.
+        other_s: The time between the ends of two jobs of the standing work, while they have all slots.
+        retry_after_at: When the service pauses the limit, if it does.
+    """
+
+    rate: Rate
+    keys: int
+    step_s: float
+    gathered_step_s: float
+    other_s: float
+    outage: tuple[float, float]
+    urgent_at: float
+    newcomer_at: float
+    retry_after_at: float | None
+    queues: list[Queue] = field(default_factory=list)
+
+    @property
+    def duration_s(self) -> float:
+        return PERIODS * self.rate.period_s
+
+
+def make_mix(seed: int) -> Mix:
+    rng = random.Random(seed)
+    period, keys = rng.choice([1, 1, 1, 1, 2, 5]), rng.choice([1, 1, 1, 2])
+    duration = PERIODS * period
+    mix = Mix(
+        rate=Rate(allowed=rng.choice([1, 2, 3]), period_s=period, strict=True, per_key=keys > 1),
+        keys=keys,
+        step_s=rng.choice([0, 0.01, 0.04]),
+        gathered_step_s=rng.choice([0.01, 0.01, 2.5]),
+        other_s=0.12 + 0.05 * period,
+        outage=(rng.uniform(0.1, 0.2) * duration, rng.choice([0.5, 2]) * duration),
+        urgent_at=rng.uniform(0.2, 0.5) * duration,
+        newcomer_at=rng.uniform(0.2, 0.3) * duration,
+        retry_after_at=rng.choice([None, None, None, rng.uniform(0.6, 0.8) * duration]),
+    )
+    for name in ("a", "b")[: rng.choice([1, 1, 2, 2])]:
+        slots, shape = rng.choice([1, 1, 2, 3, 4]), rng.choice(["single", "single", "loop", "gather"])
+        is_fair = rng.random() < 0.4
+        many = [1, 3, 75] if is_fair and name == "b" else [1, 3]
+        queue = Queue(
+            name=name,
+            slots=slots,
+            is_fair=is_fair,
+            rate=Rate(allowed=40, period_s=1, strict=True) if rng.random() < 0.15 else None,
+            shape=shape,
+            tenants=rng.choice(many if shape == "single" else [1, 2, 3]),
+            priority=rng.choice([0, 0, 0, -1]),
+            standing=rng.choice([0, 24, 24]) if name == "a" else 0,
+            connections=slots - 1 if slots > 2 and rng.random() < 0.3 else None,
+            outage=rng.choice([None, "pause", "stop", "crash"] + [None] * 8 * (name == "a")),
+        )
+        mix.queues.append(queue)
+    return mix

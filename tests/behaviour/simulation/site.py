@@ -1,0 +1,297 @@
+"""Run a mix, and record what happened."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import Any
+
+from django_belay import step
+from django_belay.engine.options import WorkerOptions
+from django_belay.engine.run import Resource, Run, current_run
+from django_belay.engine.services import Services
+from django_belay.records.slices import hash_key, to_ms
+from django_belay.records.step_limits import StepLimit
+from django_belay.storage.base import QueueRow, Storage
+from tests.behaviour.simulation.mix import PERIODS, Mix, Queue
+from tests.behaviour.simulation.virtual_time import VirtualTime
+from tests.behaviour.simulation.worker import Worker
+from tests.behaviour.workbench import Workbench
+
+URGENT = -10
+
+
+@dataclass
+class Caller:
+    """A job that calls the limit.
+
+    Attributes:
+        left: The number of calls that have yet to start.
+        asked_at: When it first ran.
+        served_at: When its first call started.
+    """
+
+    queue: Queue
+    key: int
+    left: int
+    added_at: float
+    asked_at: float | None = None
+    served_at: float | None = None
+
+
+@dataclass
+class Connections(Resource):
+    """The database connections of a worker. A run keeps one from its start to its end."""
+
+    size: int
+    holders: set[Run] = field(default_factory=set)
+    waiting: list[Run] = field(default_factory=list)
+
+    def is_scarce(self) -> bool:
+        return len(self.holders) + len(self.waiting) > self.size
+
+    def take(self, run: Run) -> bool:
+        if run not in self.waiting:
+            self.waiting.append(run)
+        if len(self.holders) < self.size and self.waiting[0] is run:
+            self.holders.add(self.waiting.pop(0))
+            run.resources["connection"] = self
+        return run in self.holders
+
+
+class Site:
+    """A worker for each queue, and the jobs and events of a mix.
+
+    Attributes:
+        calls: The times at which the calls of each key started.
+        starts: The times at which the runs of each queue started.
+        units: The number of units that the storage has given out.
+        demand: For each key and some times, whether jobs that could get a slot were waiting for it.
+        interrupted: The number of runs that a crash has ended.
+        unparked: The number of runs that were still there long after their workers had asked them to park.
+    """
+
+    def __init__(self, mix: Mix, storage: Storage, loop: VirtualTime) -> None:
+        self.mix, self.storage, self.loop = mix, storage, loop
+        self.callers: list[Caller] = []
+        self.calls: defaultdict[int, list[float]] = defaultdict(list)
+        self.starts: defaultdict[str, list[float]] = defaultdict(list)
+        self.demand: defaultdict[int, list[tuple[float, bool]]] = defaultdict(list)
+        self.units = self.interrupted = self.unparked = 0
+        self.urgent: Caller | None = None
+        self.newcomer: Caller | None = None
+        self.paused: set[str] = set()
+        self.pause_ends_at = 0.0
+        self.workers: dict[str, Worker] = {}
+        self._all_workers: list[Worker] = []
+        self._connections = {one.name: Connections(one.connections or one.slots) for one in mix.queues}
+        self._is_over = False
+        self._bench = Workbench(storage, loop)  # type: ignore[arg-type]
+        self._define_jobs()
+
+    def run(self) -> None:
+        """Run the mix, and then leave it without workers for a minute."""
+        mix, at = self.mix, self.loop.call_at
+        for queue in mix.queues:
+            self._add_backlog(queue)
+            self._start_worker(queue)
+            if queue.outage:
+                at(mix.outage[0], self._begin_outage, queue)
+                at(mix.outage[1], self._end_outage, queue)
+        at(mix.urgent_at, self._add_urgent)
+        at(mix.newcomer_at, self._add_newcomer)
+        if mix.retry_after_at:
+            at(mix.retry_after_at, self._pause_limit)
+        self.loop.call_soon(self._note_demand)
+        self.sleep(mix.duration_s)
+        self._stop()
+
+    def _stop(self) -> None:
+        self._is_over = True
+        for worker in self.workers.values():
+            worker.stop(crash=worker.has_crashed)
+        self.sleep(10)
+        self.unparked = self._count_running()
+        self.interrupted += self.unparked
+        for worker in self._all_workers:
+            worker.stop(crash=True)
+        self.sleep(50)
+        assert not self._count_running()
+
+    def sleep(self, seconds: float) -> None:
+        self.loop.run_until_complete(asyncio.sleep(seconds))
+        if self.loop.errors:
+            raise self.loop.errors[0]
+
+    def is_served(self, queue: Queue) -> bool:
+        return self.workers[queue.name].is_up and queue.name not in self.paused
+
+    def _count_running(self) -> int:
+        return sum(len(worker.runs) for worker in self._all_workers)
+
+    # The jobs.
+
+    def _define_jobs(self) -> None:
+        mix, loop = self.mix, self.loop
+        options: dict[str, Any] = {"rate": "api", "rate_key": "key" if mix.keys > 1 else None}
+
+        @step(name="call", **options)
+        def call(caller: int, key: int, number: int) -> None:
+            self._note_call(caller)
+            loop.sleep(mix.step_s)
+
+        @step(name="acall", **options)
+        async def acall(caller: int, key: int, number: int) -> None:
+            self._note_call(caller)
+            await asyncio.sleep(mix.gathered_step_s)
+
+        def in_a_loop(tenant: int, caller: int, key: int, count: int) -> None:
+            while not self._connect():
+                loop.sleep(0.02)
+            for number in range(count):
+                call(caller, key, number)
+
+        async def in_a_gather(tenant: int, caller: int, key: int, count: int) -> None:
+            while not self._connect():
+                await asyncio.sleep(0.02)
+            await asyncio.gather(*(acall(caller, key, number) for number in range(count)))
+
+        def other(tenant: int, queue: str) -> None:
+            while not self._connect():
+                loop.sleep(0.02)
+            loop.sleep(mix.other_s * mix.queues[0].slots)
+            self._add_other(queue)
+
+        for kind, function in ("single", in_a_loop), ("loop", in_a_loop), ("gather", in_a_gather):
+            self._bench.define(function, kind)
+        self._bench.define(other, "other")
+
+    def _connect(self) -> bool:
+        run = current_run.get()
+        assert run is not None
+        return self._connections[run.job.queue].take(run)
+
+    def _note_call(self, number: int) -> None:
+        caller, now = self.callers[number], self.loop.time()
+        caller.left -= 1
+        caller.served_at = caller.served_at or now
+        self.calls[caller.key].append(now)
+
+    def _add(self, queue: Queue, kind: str, tenant: int, count: int, priority: int) -> Caller:
+        caller = Caller(queue, tenant % self.mix.keys, count, self.loop.time())
+        arguments = {"tenant": tenant, "caller": len(self.callers), "key": caller.key, "count": count}
+        self.callers.append(caller)
+        self._bench.add(kind, queue=queue.name, priority=priority, input=arguments)
+        self._poke()
+        return caller
+
+    def _add_other(self, queue: str) -> None:
+        self._bench.add("other", queue=queue, input={"tenant": 0, "queue": queue})
+
+    def _add_backlog(self, queue: Queue) -> None:
+        calls = PERIODS * self.mix.rate.allowed // len(self.mix.queues) + 2 * self.mix.rate.allowed
+        jobs = max(calls, queue.tenants) if queue.shape == "single" else queue.tenants
+        for number in range(jobs):
+            self._add(queue, queue.shape, number % queue.tenants, -(-calls // jobs), queue.priority)
+        for _ in range(queue.standing):
+            self._add_other(queue.name)
+
+    def _add_urgent(self) -> None:
+        self.urgent = self._add(self.mix.queues[0], "single", 0, 1, URGENT)
+
+    def _add_newcomer(self) -> None:
+        if (queue := self.mix.queues[0]).is_fair:
+            self.newcomer = self._add(queue, "single", 1000, 1, queue.priority)
+
+    # The workers and events.
+
+    def _start_worker(self, queue: Queue) -> None:
+        options = WorkerOptions(
+            queues={queue.name: queue.options},
+            rates={"api": (self.mix.rate,)},
+            serves_dynamic_queues=False,
+            busy_poll_s=0.25,
+            idle_poll_s=1.0,
+        )
+        storage: Any = _ObservedStorage(self)
+        services = Services(storage, self.loop, self._bench.services.registry, options)
+        worker = self.workers[queue.name] = Worker(self.loop, services, f"sim{len(self._all_workers)}:1")
+        self._all_workers.append(worker)
+        worker.on_started, worker.on_finished = self._note_start, self._note_finish
+        self._apply_pauses()
+
+    def _note_start(self, run: Run) -> None:
+        self.starts[run.job.queue].append(self.loop.time())
+        if run.job.kind != "other":
+            caller = self.callers[run.job.input["caller"]]  # type: ignore[index,call-overload]
+            caller.asked_at = caller.asked_at or self.loop.time()
+
+    def _note_finish(self, run: Run) -> None:
+        self._connections[run.job.queue].holders.discard(run)
+
+    def _poke(self) -> None:
+        for worker in self.workers.values():
+            worker.slots.poke()
+
+    def _apply_pauses(self) -> None:
+        for worker in self.workers.values():
+            worker.services.queues.apply([QueueRow(name=name, opts={}, paused=True) for name in self.paused])
+        self._poke()
+
+    def _begin_outage(self, queue: Queue) -> None:
+        if queue.outage == "pause":
+            self.paused.add(queue.name)
+            self._apply_pauses()
+        else:
+            self.interrupted += len(self.workers[queue.name].runs) * (queue.outage == "crash")
+            self.workers[queue.name].stop(crash=queue.outage == "crash")
+
+    def _end_outage(self, queue: Queue) -> None:
+        if self._is_over:
+            return
+        self.paused.discard(queue.name)
+        self._apply_pauses()
+        if queue.outage != "pause":
+            self._start_worker(queue)
+
+    def _pause_limit(self) -> None:
+        self.pause_ends_at = self.loop.time() + 2.5 * self.mix.rate.period_s
+        until, now = to_ms(self.loop.now()) + 2500 * self.mix.rate.period_s, self.loop.now()
+        keys = [str(key) for key in range(self.mix.keys)] if self.mix.keys > 1 else [""]
+        limits = (StepLimit.from_rates("api", [self.mix.rate], hash_key(key)) for key in keys)
+        self.storage.debit_counters([(limit.pause_bucket, until, 1) for limit in limits], now=now)
+
+    def _note_demand(self) -> None:
+        """Note whether jobs that could get a slot are waiting for at least a period's units of each key."""
+        if self._is_over:
+            return
+        now, wanted = self.loop.time(), Counter[int]()
+        for caller in self.callers:
+            if caller.asked_at is not None and self.is_served(caller.queue):
+                wanted[caller.key] += max(caller.left, 0)
+        for key in range(self.mix.keys):
+            self.demand[key].append((now, wanted[key] >= self.mix.rate.allowed and now > self.pause_ends_at))
+        self.loop.call_later(self.mix.rate.period_s / 7, self._note_demand)
+
+
+class _ObservedStorage:
+    """Counts the units that are taken, and stands in for notifications."""
+
+    def __init__(self, site: Site) -> None:
+        self._site, self._storage = site, site.storage
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._storage, name)
+
+    def pinned_to(self, jobs: object) -> _ObservedStorage:
+        return self
+
+    def take_step_unit(self, *arguments: Any, **options: Any) -> Any:
+        refusal = self._storage.take_step_unit(*arguments, **options)
+        self._site.units += refusal is None
+        return refusal
+
+    def wake_step_waiters(self, *arguments: Any, **options: Any) -> Any:
+        self._site._poke()
+        return self._storage.wake_step_waiters(*arguments, **options)
