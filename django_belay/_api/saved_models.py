@@ -27,7 +27,7 @@ def _note_save(instance: Any = None, update_fields: Collection[str] | None = Non
             if not isinstance(field, DateTimeField)
             and (update_fields is None or {field.name, field.attname} & set(update_fields))
         }
-        running_job.note_data_to_save(values)
+        running_job.note_data_to_save(instance, update_fields, values)
 
 
 @receiver(post_save)

@@ -6,13 +6,16 @@ Step histories store hashes of the results, so changing a result breaks unfinish
 from __future__ import annotations
 
 from collections.abc import Iterable, ValuesView
+from contextlib import suppress
+from decimal import ROUND_HALF_EVEN, ROUND_HALF_UP, Decimal
 from functools import lru_cache
 from typing import Any
 
 import django
 from django.core.mail import EmailMessage
 from django.core.paginator import Page
-from django.db.models import NOT_PROVIDED, F, Manager, Model, QuerySet
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.models import NOT_PROVIDED, DecimalField, F, Manager, Model, QuerySet
 from django.db.models.expressions import BaseExpression, Col, DatabaseDefault
 from django.db.models.fields.files import FieldFile
 from django.db.models.lookups import Lookup
@@ -50,6 +53,18 @@ def unwrap_file(value: Any) -> object:
     if not isinstance(value, FieldFile):
         return value
     return value.name if vars(value)["_committed"] else value.file
+
+
+def as_stored(instance: Any, name: str, value: object) -> object:
+    """Return a field's value as its row would give it back, such as ``Decimal("5.00")`` for ``5``."""
+    with suppress(Exception):  # It may be invalid, or an expression.
+        field = instance._meta.get_field(name)
+        value = field.to_python(value)
+        if isinstance(field, DecimalField) and isinstance(value, Decimal):
+            is_sqlite = connections[instance._state.db or DEFAULT_DB_ALIAS].vendor == "sqlite"
+            rounding = ROUND_HALF_EVEN if is_sqlite else ROUND_HALF_UP
+            return value.quantize(Decimal(1).scaleb(-field.decimal_places), rounding)
+    return value
 
 
 def is_deferrable(instance: Any, name: str) -> bool:

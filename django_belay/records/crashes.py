@@ -1,4 +1,4 @@
-"""Recognize the error entries of attempts that were stopped from outside, and so could record nothing more."""
+"""Recognize the error entries of attempts that were stopped from outside."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ PROCESS_DIED: Final = "django_belay.engine.isolation.ProcessDied"
 TIMEOUT: Final = "django_belay.exceptions.Timeout"
 
 
+def has_died(entry: JSON) -> bool:
+    """Return whether the attempt's worker or process was lost."""
+    return isinstance(entry, dict) and (
+        entry.get("error") == "lease_expired" or entry.get("type") == PROCESS_DIED
+    )
+
+
 def is_crash(entry: JSON) -> bool:
-    if not isinstance(entry, dict):
-        return False
-    return entry.get("error") == "lease_expired" or entry.get("type") in (PROCESS_DIED, TIMEOUT)
+    return has_died(entry) or entry.get("type") == TIMEOUT

@@ -182,12 +182,14 @@ def is_outside_steps() -> bool:
     return current_attempt.get() is not None and sequence is not None and not sequence.parents
 
 
-def note_data_to_save(values: object) -> None:
+def note_data_to_save(instance: Any, update_fields: Collection[str] | None, values: object) -> None:
     """Note the field values of a model that the job is about to save outside its steps."""
     attempt = current_attempt.get()
     assert attempt is not None
     calls_so_far = attempt.calls.begun if attempt.has_calls else 0
     attempt.saved = calls_so_far, values
+    if attempt.has_calls and attempt.calls.given and instance._state in attempt.calls.followed:
+        attempt.calls.given.prepare_save(attempt.calls.followed[instance._state], update_fields)
 
 
 def _get_saved_data(attempt: Attempt) -> str | None:
@@ -205,9 +207,8 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
     if attempt is None or sequence is None:
         return
     followed = attempt.calls.followed.get(instance._state) if attempt.has_calls else None
-    if followed and attempt.calls.given:
-        django = attempt.services.hooks.django_values
-        attempt.calls.given.saved |= followed.hash_saved(instance, update_fields, django)
+    if attempt.has_calls and attempt.calls.given:
+        attempt.calls.given.note_saved(instance, followed, update_fields, is_in_step=bool(sequence.parents))
     if sequence.parents:
         argument_changes.note_save(instance, update_fields)
         if followed:

@@ -7,65 +7,72 @@ Their calls' arguments do.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from django_belay.engine.durable.arguments.model_fields import hash_recorded
 from django_belay.records.instance_fields import OMITTED, InstanceFields, decode_ranges
 from django_belay.records.step_history import Header
 
 
-class _Change(NamedTuple):
-    position: int
-    before: object
-    after: str
-
-
 class Place(NamedTuple):
-    """Where an instance is among those of a call. The first two fields are those of ``InstanceFields``."""
+    """How a record refers to an instance.
 
+    Attributes:
+        holder: The fingerprint of the argument that holds it. A ``ctx.step()`` has none.
+        models: As in ``InstanceFields``.
+        data: As in ``InstanceFields``.
+        number: Its number among the call's instances.
+    """
+
+    holder: str | None
     models: str
     data: str
     number: int
 
 
+class _Change(NamedTuple):
+    position: float
+    before: object
+    after: object
+
+
 class EarlierValues:
+    """The changes in such records, by field. A position is that of a record in the step history."""
+
     def __init__(self) -> None:
-        self._changes: defaultdict[Hashable, list[_Change]] = defaultdict(list)
-        self._latest: dict[tuple[str, str], int] = {}
+        self._by_place: defaultdict[tuple[str, Place], list[_Change]] = defaultdict(list)
+        self._by_holder: defaultdict[tuple[str, str | None], list[_Change]] = defaultdict(list)
 
-    def add(self, position: int, header: Header, record: InstanceFields) -> None:
-        holders = set(header.arguments.values()) if header.arguments else {None}  # A ctx.step() has none.
+    def add(self, position: float, header: Header, record: InstanceFields) -> None:
+        holders: Iterable[str | None] = set(header.arguments.values()) if header.arguments else [None]
         for name, ranges in record.changes.items():
-            column = [(index, value) for index, value in decode_ranges(ranges) if value is not OMITTED]
             before = dict(decode_ranges(record.before.get(name, [])))
-            for index, value in column:
-                change = _Change(position, before.get(index), hash_recorded(value))
-                self._latest[name, change.after] = position
-                for holder in holders:
-                    self._changes[name, holder, Place(record.models, record.data, index)].append(change)
-                    if len(column) == 1:
-                        self._changes[name, holder].append(change)
+            for index, value in decode_ranges(ranges):
+                change = _Change(position, before.get(index), value)
+                for holder in holders if value is not OMITTED else ():
+                    self._by_place[name, Place(holder, record.models, record.data, index)].append(change)
+                    self._by_holder[name, holder].append(change)
 
-    def is_given(
-        self, position: int, name: str, value: object, stored: str, holders: Iterable[tuple[Hashable, ...]]
-    ) -> bool | None:
-        """Return whether a field got the hash ``stored`` after the record at ``position`` set it to ``value``.
+    def list_given(
+        self,
+        position: float,
+        name: str,
+        value: object,
+        places: Iterable[Place],
+        hashes: Callable[[object], set[str]],
+    ) -> list[tuple[float, object]]:
+        """Return the later values of a field that the record at ``position`` set to ``value``, with their positions."""
+        changes = (change for place in set(places) for change in self._by_place.get((name, place), ()))
+        known, given = hashes(value), []
+        for change in sorted(changes, key=lambda one: one.position):
+            # A value that replaced newer data doesn't count.
+            if change.position > position and (change.before is None or change.before in known):
+                known |= hashes(change.after)
+                given.append((change.position, change.after))
+        return given
 
-        The result is ``None`` if a later step gave that value to an instance that may or may not be this one.
-
-        Args:
-            holders: The ways in which a call may hold the instance. Each is the fingerprint of an argument, followed
-                by a ``Place`` unless the argument is the instance itself.
-        """
-        changes = (change for holder in holders for change in self._changes.get((name, *holder), ()))
-        later = sorted(
-            (change for change in changes if change.position > position), key=lambda one: one.position
-        )
-        given = {hash_recorded(value)}
-        for change in later:
-            if change.before is None or change.before in given:  # Otherwise it may have replaced newer data.
-                given.add(change.after)
-        if any(change.after == stored for change in later):
-            return stored in given
-        return None if self._latest.get((name, stored), -1) > position else False
+    def list_doubtful(self, position: float, name: str, holder: str, places: Iterable[Place]) -> list[object]:
+        """Return the later values that calls with this argument gave to one of several instances."""
+        placed = {id(change) for place in places for change in self._by_place.get((name, place), ())}
+        changes = self._by_holder.get((name, holder), ())
+        return [change.after for change in changes if change.position > position and id(change) not in placed]

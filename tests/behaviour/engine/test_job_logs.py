@@ -10,6 +10,7 @@ import logging
 import queue
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from logging.handlers import QueueHandler, QueueListener
@@ -183,7 +184,7 @@ def test_formatter_that_returns_no_text(run, encode, has_traceback):
     class Wire(logging.Formatter):
         def format(self, record):
             text = super().format(record) if has_traceback else record.getMessage()
-            return encode({"message": text.replace("Jane", "someone"), "level": record.levelno})
+            return encode({"message": text.replace("Jane", "someone"), "sent": time.monotonic()})
 
     def job():
         logger.warning('%s "paid"', "Zoë")

@@ -1,14 +1,16 @@
 """Restoring a new model instance overwrites no newer data, and suits models with trackers and custom descriptors."""
 
 import json
-from datetime import timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
 from uuid import uuid4
 
+import django
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection, models
+from django.db.models.functions import Lower
 from django.test.utils import CaptureQueriesContext, isolate_apps
 from django.utils import timezone
 from django_lifecycle import AFTER_UPDATE, LifecycleModelMixin, hook
@@ -48,6 +50,9 @@ with isolate_apps("django.contrib.auth"):
 
     class Stamped(Base):
         changed = models.DateTimeField(auto_now=True)
+        total = models.DecimalField(max_digits=5, decimal_places=2, default=0)
+        day = models.DateField(null=True)
+        data = models.JSONField(default=dict)
 
     class Invoice(Base):
         total = MoneyField(max_digits=9, decimal_places=2, default_currency="EUR")
@@ -186,7 +191,6 @@ SHIPMENTS = {
         ctx.step("save", sale.save),
     ),
     "code": lambda ctx, sale: update_fields(sale, status="shipped"),
-    "closure": lambda ctx, sale: step(name="ship")(lambda: update_fields(sale, status="shipped"))(),
     "failed step": lambda ctx, sale: ship_and_fail_once(sale),
 }
 
@@ -273,7 +277,124 @@ def test_value_that_the_job_gave_to_another_instance_is_newer_data(release):
     handle = start(main)
     Sale.objects.update(status="paid")
     assert (finish(handle), Sale.objects.get(parcel="P1").status) == ("succeeded", "paid")
+    assert reported() == ""
+
+
+def test_value_that_a_step_gave_to_another_of_its_instances_is_newer_data(release):
+    def main(ctx):
+        sale, other = reserve(), reserve(Stamped)
+        step(name="settle")(lambda sale, other: update_fields(other, status="paid"))(sale, other)
+        ctx.wait_signal("go")
+        update(sale, parcel="P1")
+
+    handle = start(main)
+    Sale.objects.update(status="paid")
+    assert (finish(handle), Sale.objects.get().status) == ("succeeded", "paid")
     assert ("primary key" in reported()) is (release != "current")
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("name", "first", "later"),
+    [
+        ("total", Decimal("19.99"), 5),
+        ("total", Decimal("19.99"), Decimal("17.991")),
+        ("total", Decimal("19.99"), Decimal("0.125")),
+        ("day", date(2030, 1, 1), "2030-01-02"),
+    ],
+)
+def test_later_value_that_the_database_converts(release, name, first, later):
+    def main(ctx):
+        update(sale := reserve(Stamped), **{name: first})
+        done.append(getattr(sale, name))
+        update(sale, **{name: later})
+        ctx.wait_signal("go")
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved", first] * 2, "")
+
+
+@pytest.mark.parametrize("model", [Sale, WithFieldTracker])
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_step_that_runs_again_finds_the_value_that_it_has_saved(model, max_attempts):
+    @step(max_attempts=max_attempts, backoff=[60])
+    def charge(sale):
+        if sale.status != "charged":
+            done.append("payment")
+            sale.status = "charged"
+        sale.save()
+        fail_once()
+
+    def main(ctx):
+        charge(sale := reserve(model))
+        ctx.sleep("delivery", 1)
+        assert sale.status == "charged"
+
+    assert (finish(start(main)), reported()) == ("succeeded", "")
+    others = ["payment", "charged"] if model is WithFieldTracker else ["payment"]
+    assert [one for one in done if one != "reserved"] == others
+
+
+@pytest.mark.parametrize("release", ["current", "1.3"], indirect=True)
+def test_newer_data_survives_in_a_field_that_the_job_changes_after_a_refresh(release):
+    def main(ctx):
+        update(sale := Stamped())
+        sale.refresh_from_db()
+        sale.data["seen"] = True
+        step(name="request")(lambda sale: update_fields(sale, data={**sale.data, "intent": 1}))(sale)
+        ctx.wait_signal("go")
+        update(sale)
+
+    handle = start(main)
+    Stamped.objects.update(data={"seen": False, "intent": 1, "paid": True})
+    assert (finish(handle), Stamped.objects.get().data["paid"]) == ("succeeded", True)
+
+
+@pytest.mark.parametrize("release", ["current", "1.3"], indirect=True)
+def test_newer_data_can_equal_the_value_that_the_instance_was_created_with(release):
+    def main(ctx):
+        update(sale := Stamped(total=0))
+        step(name="restock")(lambda: Stamped.objects.update(total=5))()
+        sale.refresh_from_db()
+        update(sale, total=4)
+        ctx.wait_signal("go")
+        update(sale)
+
+    handle = start(main)
+    Stamped.objects.update(total=0)
+    assert (finish(handle), Stamped.objects.get().total) == ("succeeded", 0)
+
+
+@step
+def ship_by_key(pk):
+    update_fields(Stamped.objects.get(pk=pk), status="shipped")
+
+
+@step
+def ship_by_expression(sale):
+    update_fields(sale, status=Lower(models.Value("SHIPPED")))
+
+
+#: The ways in which a job can give a later value that a replay can't repeat, or must not overwrite.
+UNREPEATABLE = {
+    "other instance": lambda sale: ship_by_key(sale.pk),
+    "closure": lambda sale: step(name="ship")(lambda: update_fields(sale, status="shipped"))(),
+    "save outside steps": lambda sale: (sale.save(), update(sale, status="shipped")),
+    "expression": ship_by_expression,
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("shipment", UNREPEATABLE)
+def test_row_is_kept_and_reported_if_a_replay_cannot_be_right(shipment):
+    handle = start(lambda ctx: (UNREPEATABLE[shipment](reserve(Stamped)), ctx.wait_signal("go"))[1])
+    assert (finish(handle), Stamped.objects.get().status) == ("succeeded", "shipped")
+    is_known = shipment == "expression" and django.VERSION >= (6, 0)  # That version loads the result.
+    assert ("primary key" in reported()) is not is_known
+
+
+def test_fork_that_finds_a_value_of_its_original_is_reported():
+    handle = start(lambda: ship_and_fail_once(reserve()), max_attempts=1)
+    assert (finish(handle.fork()), "primary key" in reported()) == ("succeeded", True)
 
 
 def test_newer_data_survives_later_replays(release):
@@ -312,7 +433,7 @@ def test_mismatch_after_a_kept_value_gets_advice():
     handle = start(main)
     Sale.objects.update(status="paid")
     assert finish(handle) == "failed"
-    assert "Pass steps the primary key" in reported()
+    assert "primary key" in reported()
 
 
 def test_kept_value_is_reported_after_a_crash(clock):
@@ -327,7 +448,7 @@ def test_kept_value_is_reported_after_a_crash(clock):
     storage_for_client().storage.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
     drain(with_scheduled=True)
     assert handle.refresh().state == "succeeded"
-    assert "Pass steps the primary key" in reported()
+    assert "primary key" in reported()
 
 
 def test_async_job_with_an_instance_that_was_refreshed_but_never_saved(release):

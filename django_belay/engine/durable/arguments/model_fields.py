@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -103,9 +103,15 @@ def hash_field(instance: Any, name: str, value: object) -> str:
     return hashed
 
 
-def hash_recorded(value: object) -> str:
-    """Return what ``hash_field()`` does for a field that has a value from a record."""
-    return fingerprint(describe(value) if isinstance(value, dict | list) else value)
+def hash_stored(instance: Any, name: str, value: object, django: DjangoValues) -> str:
+    """Like ``hash_field()``, for the value that the row would have. It may also come from a record."""
+    value = describe(value) if isinstance(value, dict | list) else value
+    return hash_field(instance, name, django.as_stored(instance, name, value))
+
+
+def is_among(name: str, update_fields: Collection[str] | None) -> bool:
+    """Return whether a ``save()`` writes a field."""
+    return update_fields is None or name in update_fields or name.removesuffix("_id") in update_fields
 
 
 def set_field(instance: Any, name: str, value: object) -> None:

@@ -14,7 +14,7 @@ loaded from the row instead. If there is no row, the job gets a warning.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -30,7 +30,7 @@ from django_belay.engine.durable.arguments.fingerprints import (
     fingerprint_argument,
     is_model,
 )
-from django_belay.engine.durable.arguments.given_values import GivenValues
+from django_belay.engine.durable.arguments.given_values import GivenValues, Replayed
 from django_belay.engine.durable.arguments.model_fields import ADDING, DATABASE, get_names
 from django_belay.engine.durable.arguments.restoration import Followed, Restoration, hash_column
 from django_belay.engine.legacy.given_values import Place
@@ -103,7 +103,7 @@ class NewInstances:
             data=fingerprint(";".join(one.identity for one in self._followed)),
         )
         self._unfinished: Restoration | None = None
-        self.has_changes = False
+        self.has_changes = self._is_running = False
         self._before: list[dict[str, Any]] = []
         self._had_row: list[bool] = []
         self._saves: list[int] = []
@@ -149,10 +149,19 @@ class NewInstances:
                 for name in (names.keys & names.generated) - names.masked if instance._state.adding else ():
                     keys[name].append((index, vars(instance).get(name)))
             self._record.keys = {name: _encode_keys(values) or [] for name, values in keys.items()}
+            for followed in self._followed:
+                self._given.prepare_call(followed)
+        self._set_running(True)
         return self._given.dump(self._record)
+
+    def _set_running(self, is_running: bool) -> None:
+        for followed in self._followed:
+            followed.calls += is_running - self._is_running
+        self._is_running = is_running
 
     def finish(self) -> object:
         """Return the record of a call whose function has returned or raised."""
+        self._set_running(False)
         columns: defaultdict[str, list[tuple[int, object]]] = defaultdict(list)
         changed, secret = set(), set()
         for index, instance, name, value, has_changed in self._list_changes():
@@ -199,19 +208,17 @@ class NewInstances:
     def _update_given(self, columns: Mapping[str, list[tuple[int, object]]]) -> None:
         """Note the values that the step or the job's code has given to fields that an earlier step set."""
         for instance, followed in zip(self._instances, self._followed, strict=True):
-            values = {name: model_fields.read_field(instance, name, self._django) for name in followed.last}
-            changed = {
-                name: one
-                for name, one in values.items()
-                if not model_fields.is_equal(one, followed.last[name])
+            self._hashes |= self._given.hash_changes(instance, followed, followed.last)
+            followed.last = {
+                name: model_fields.read_field(instance, name, self._django) for name in followed.last
             }
-            self._hashes |= followed.hash_given(instance, changed)
-            followed.last = values
         for name, column in columns.items():
             for index, _ in column:
                 instance = self._instances[index]
-                if not model_fields.is_key(instance, name):
+                if self._had_row[index] and not model_fields.is_key(instance, name):
                     self._followed[index].last[name] = model_fields.read_field(instance, name, self._django)
+        for instance, followed in zip(self._instances, self._followed, strict=True):
+            self._given.note_row(instance, followed)
 
     def _list_changes(self) -> Iterator[tuple[int, Any, str, object, bool]]:
         """Yield the fields that have changed, and the generated defaults that the step has inserted."""
@@ -303,8 +310,11 @@ class NewInstances:
             self._warn(self._step, "could not record their keys and fields")
         elif self._matches(record):
             self._set_keys(record)
-            is_newer = partial(self._is_newer, header.call or self._step)
-            restoration = Restoration(record, self._instances, self._followed, self._django, is_newer)
+            call = header.call or self._step
+            for instance, followed in zip(self._instances, self._followed, strict=True):
+                self._given.note_replay(call, instance, followed)
+            is_given = partial(self._is_given, call, dict(decode_ranges(record.attributes or [])))
+            restoration = Restoration(record, self._instances, self._followed, self._django, is_given)
             is_in_loop = bool(find_running_loop())
             if restoration.start(self._step, is_async=is_in_loop or self._attempt.run.definition.is_async):
                 if is_in_loop:
@@ -314,29 +324,17 @@ class NewInstances:
         elif record.changes:
             self._warn(self._step, "a later run passed other instances, or passed them in another order")
 
-    def _is_newer(self, call: str, index: int, name: str, value: object, stored: str) -> bool:
-        """Return whether the job did not give a field the row's value after ``call`` set it to ``value``."""
-        given = self._given.index
-        if given.is_given_after(call, (*self._followed[index].origin, name), stored):
-            return False
-        is_given = given.earlier.is_given(
-            given.positions[call], name, value, stored, self._list_holders(index)
-        )
-        if not is_given:
-            self._given.note_loss(self._step, name, is_doubtful=is_given is None)
-        return not is_given
-
-    def _list_holders(self, index: int) -> list[tuple[Hashable, ...]]:
-        """Return how the records of earlier releases would refer to an instance: as this call does, or on its own."""
-        instance = self._instances[index]
-        here = Place(self._record.models, self._record.data, index)
-        alone = Place(fingerprint(instance._meta.model_name), fingerprint(self._followed[index].identity), 0)
-        return [
-            (fingerprint(instance),),
-            (self._holders.get(id(instance)), here),
-            (None, here),
-            (None, alone),
-        ]
+    def _is_given(
+        self, call: str, attributes: Mapping[int, Any], index: int, name: str, value: object, row: Any
+    ) -> bool:
+        instance, followed = self._instances[index], self._followed[index]
+        # An earlier release's record can refer to the instance as this call does, or have no other.
+        here = self._record.models, self._record.data, index
+        alone = fingerprint(instance._meta.model_name), fingerprint(followed.identity), 0
+        holder, itself = self._holders.get(id(instance)), fingerprint(instance)
+        places = [Place(holder, *here), Place(None, *here), Place(itself, *alone), Place(None, *alone)]
+        field = Replayed(call, instance, followed, name, value, places, attributes.get(index, []))
+        return self._given.is_given(field, row)
 
     @cached_property
     def _holders(self) -> dict[int, str]:

@@ -6,9 +6,9 @@ A field holds newer data if the job has refreshed it, and someone else has chang
     order.refresh_from_db()   # A replay finds "paid", which a webhook has saved since.
     request_payment(order)    # This changed "new" to "pending", so a replay leaves "paid" alone.
 
-So a field is restored unless it has the row's value. Even then, it is restored if that is the value that it had before
-the original call, or one that the job gave it afterwards (see ``given_values.py``). The record has a hash of the former
-value, unless it is a secret or a generated default, the hashes are too large, or release 1.2 wrote it.
+A field is restored if it has the value that it had before the original call. The record has a hash of that value, unless
+it is a secret or a generated default, the hashes are too large, or release 1.2 wrote it. Otherwise the row decides: the
+field is restored only if the row has a value that the job gave it (see ``given_values.py``).
 """
 
 from __future__ import annotations
@@ -20,21 +20,22 @@ from typing import Any
 
 from django_belay.engine.durable.arguments import change_tracking, model_fields
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.arguments.model_fields import hash_field, read_field
+from django_belay.engine.durable.arguments.model_fields import hash_field, hash_stored, read_field
 from django_belay.engine.durable.arguments.object_hashes import DjangoValues
 from django_belay.engine.legacy import change_tracking as legacy
-from django_belay.records.instance_fields import OMITTED, FieldKey, InstanceFields, Ranges, decode_ranges
+from django_belay.records.instance_fields import OMITTED, InstanceFields, Ranges, decode_ranges
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Followed:
     """What a run knows about a new instance.
 
     Attributes:
         origin: The first call that received it, and its number in that call.
         known: The value that the job created each field with, or that a replay gave it, as ``read_field()`` returns it.
-        last: The value at the end of the latest call, of each field that a step has set.
+        last: The value at the end of the latest call, of each field that a step has set since the instance had a row.
         newer: The hash of the value that a replay has kept in each field that holds newer data.
+        calls: The number of running calls that have received it.
         is_restored: Whether a replay has changed it.
         replaced_key: The generated key that it had before it got that of an earlier run.
         omitted: The step that set each field which a replay has not restored, while there is no row to load it from.
@@ -48,6 +49,7 @@ class Followed:
     known: dict[str, Any] = field(default_factory=dict)
     last: dict[str, Any] = field(default_factory=dict)
     newer: dict[str, str] = field(default_factory=dict)
+    calls: int = 0
     is_restored: bool = False
     replaced_key: object = None
     omitted: dict[str, str] = field(default_factory=dict)
@@ -57,33 +59,8 @@ class Followed:
     def note_save(self, instance: Any, fields: Collection[str] | None) -> None:
         self.saves += 1
         for name in self.saved:
-            if _is_among(name, fields):
+            if model_fields.is_among(name, fields):
                 self.saved[name] = vars(instance).get(name)
-
-    def hash_given(self, instance: Any, values: dict[str, Any]) -> dict[FieldKey, str]:
-        """Hash the values of fields that a step has set. A field that has held newer data keeps following the row."""
-        return {
-            (*self.origin, name): hash_field(instance, name, value)
-            for name, value in values.items()
-            if not (name in self.newer or value is OMITTED or model_fields.is_secret(instance, name, value))
-        }
-
-    def hash_saved(
-        self, instance: Any, fields: Collection[str] | None, django: DjangoValues
-    ) -> dict[FieldKey, str]:
-        """Note a save by a step or by the job's code, and hash the values that it has given."""
-        for name in model_fields.get_names(instance._meta).automatic:
-            if _is_among(name, fields):
-                self.known[name] = read_field(instance, name, django)
-        values = {name: read_field(instance, name, django) for name in self.last if _is_among(name, fields)}
-        changed = {
-            name: one for name, one in values.items() if not model_fields.is_equal(one, self.last[name])
-        }
-        return self.hash_given(instance, changed)
-
-
-def _is_among(name: str, fields: Collection[str] | None) -> bool:
-    return fields is None or name in fields or name.removesuffix("_id") in fields
 
 
 def hash_column(instances: list[Any], name: str, ranges: Ranges) -> str:
@@ -95,7 +72,8 @@ class Restoration:
     """Applies one call's record. ``start()`` makes no query, so async code needs a thread only for the rest.
 
     Args:
-        is_newer: Called with an instance's index, a field's name, the recorded value and the hash of the row's value.
+        is_given: Called with an instance's index, a field's name, the recorded value and the row, if that has another
+            value. It returns whether the job gave the row's value later.
     """
 
     def __init__(
@@ -104,10 +82,11 @@ class Restoration:
         instances: list[Any],
         followed: list[Followed],
         django: DjangoValues,
-        is_newer: Callable[[int, str, object, str], bool],
+        is_given: Callable[[int, str, object, Any], bool],
     ) -> None:
         self._record, self._instances, self._followed, self._django = record, instances, followed, django
-        self._is_newer = is_newer
+        self._is_given = is_given
+        self._had_row = list(map(model_fields.has_row, instances))
         # The work that start() leaves, by the index of the instance.
         self._to_compare: defaultdict[int, dict[str, tuple[object, object]]] = defaultdict(dict)
         self._to_load: dict[int, list[str]] = {}
@@ -116,7 +95,7 @@ class Restoration:
 
     def start(self, step: str, *, is_async: bool) -> bool:
         """Restore what the record has. Return whether the other two methods must be called."""
-        record, had_row = self._record, list(map(model_fields.has_row, self._instances))
+        record = self._record
         for name, ranges in record.changes.items():
             unchanged = record.unchanged.get(name)
             if unchanged and unchanged == hash_column(self._instances, name, ranges):
@@ -127,33 +106,44 @@ class Restoration:
                 if value is OMITTED:
                     self._followed[index].omitted[name] = step
                 else:
-                    self._restore(index, name, value, hashes.get(index), had_row=had_row[index])
+                    self._restore(index, name, value, hashes.get(index))
         for index, instance in enumerate(self._instances):
             if self._followed[index].omitted and not self._django.is_unsaved(instance):
                 self._defer_omitted(index, is_async=is_async)
         model_fields.update_related(self._instances, set(record.changes))
         return bool(self._to_compare or self._to_load or self._to_reset or self._former)
 
-    def _restore(self, index: int, name: str, value: object, before: object, *, had_row: bool) -> None:
+    def _restore(self, index: int, name: str, value: object, before: object) -> None:
         instance, followed = self._instances[index], self._followed[index]
         current = read_field(instance, name, self._django)
         # An unsaved instance with a related one may have been refreshed too. Only its hash can show that.
-        may_have_row = had_row or (before and instance.pk is not None and instance._state.db)
-        if name in followed.omitted or model_fields.is_key(instance, name) or not may_have_row:
-            is_own = True
-        elif current is OMITTED:
-            is_own = not before
-        else:
-            hashed = hash_field(instance, name, current)
-            is_own = hashed == before or hashed == hash_field(
-                instance, name, followed.known.get(name, OMITTED)
-            )
-            if not is_own and hashed == followed.newer.get(name):
-                return
-        if is_own:
+        may_have_row = self._had_row[index] or (before and instance.pk is not None and instance._state.db)
+        if name in followed.omitted or model_fields.is_key(instance, name) or not may_have_row or (before and current is not OMITTED and before == hash_field(instance, name, current)) or ((not before or name in model_fields.get_names(instance._meta).automatic) and (
+            self._is_known(index, name, current) or (current is OMITTED and not before)
+        )):
             self._set(index, name, value)
-        else:
+        elif followed.newer.get(name) != hash_field(instance, name, current):
             self._to_compare[index][name] = value, before
+
+    def _is_known(self, index: int, name: str, value: object) -> bool:
+        """Return whether a field has this value from the job's creation of the instance, or from a replayed step."""
+        instance, known = self._instances[index], self._followed[index].known
+        return name in known and hash_field(instance, name, known[name]) == hash_field(instance, name, value)
+
+    def _holds_newer_data(self, index: int, name: str, row: Any) -> bool:
+        instance, django = self._instances[index], self._django
+        value, before = self._to_compare[index][name]
+        current, stored = read_field(instance, name, django), read_field(row, name, django)
+        if hash_field(row, name, stored) == before:
+            return False
+        if hash_stored(row, name, stored, django) == hash_stored(row, name, value, django):
+            return False
+        is_assigned = current is not OMITTED and hash_field(row, name, stored) != hash_field(
+            row, name, current
+        )
+        if is_assigned and (not before or any(self._is_known(index, name, one) for one in (current, stored))):
+            return False  # Otherwise the job's code may have computed the value from newer data.
+        return not self._is_given(index, name, value, row)
 
     def _hash(self, instance: Any, name: str) -> str:
         return hash_field(instance, name, read_field(instance, name, self._django))
@@ -167,7 +157,7 @@ class Restoration:
                 self._former[index][name] = former
         model_fields.set_field(instance, name, value)
         followed.known[name] = read_field(instance, name, self._django)
-        if not model_fields.is_key(instance, name):
+        if self._had_row[index] and not model_fields.is_key(instance, name):
             followed.last[name] = followed.known[name]
         followed.omitted.pop(name, None)
 
@@ -188,12 +178,11 @@ class Restoration:
             index = wanted[id(instance)]
             for name in self._to_load.get(index, ()):
                 self._set(index, name, self._django.unwrap_file(vars(row)[name]))
-            for name, (value, before) in list(self._to_compare[index].items()):
-                stored = self._hash(row, name)
-                is_from_row = name not in vars(instance) or stored == self._hash(instance, name)
-                is_known = stored in (before, model_fields.hash_recorded(value))
-                if is_from_row and not is_known and self._is_newer(index, name, value, stored):
-                    self._followed[index].newer[name] = stored
+            for name in list(self._to_compare[index]):
+                if self._holds_newer_data(index, name, row):
+                    self._followed[index].newer[name] = self._hash(
+                        instance if name in vars(instance) else row, name
+                    )
                     del self._to_compare[index][name]
         for index, values in self._to_compare.items():
             for name, (value, _) in values.items():

@@ -71,12 +71,16 @@ def _format(handler: logging.Handler, record: logging.LogRecord, *, trace: str) 
         text = output.decode(errors="replace")
     else:
         text = json.dumps(output, ensure_ascii=False, skipkeys=True, default=str)
-    if trace:
-        bare = copy.copy(record)
-        bare.exc_info = bare.exc_text = None
-        if handler.format(bare) == output:  # It ignores the traceback, so it has redacted nothing there.
-            return f"{text}\n{trace}"
+    if trace and not _writes_exceptions(handler, record):  # So it has redacted nothing in the traceback.
+        return f"{text}\n{trace}"
     return text
+
+
+def _writes_exceptions(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    """Return whether a handler's output includes the message of a record's exception."""
+    probe, marker = copy.copy(record), "probe of the formatter"
+    probe.exc_info, probe.exc_text = (Exception, Exception(marker), None), None
+    return marker in repr(handler.format(probe))
 
 
 def _contains(output: str, part: str) -> bool:
