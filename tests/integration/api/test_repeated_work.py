@@ -340,6 +340,8 @@ def pay_by_other_means(what):
     def careful(what):
         try:
             send(what)
+        except TimeoutError:
+            raise
         except Exception:
             done.append("paid in cash")
 
@@ -416,11 +418,12 @@ class TestUnanswered:
         deploy(lambda: new("host"))
         assert (freezes(handle), payments()) == (True, ["host"])
 
+    @pytest.mark.parametrize("call", [pay, undoable, pay_by_other_means])
     @freeze_on_error
-    def test_added_call_of_the_same_step(self):
-        handle = start_unanswered(lambda: pay("host"))
-        deploy(lambda: [pay("cleaner"), pay("host")])
-        assert (freezes(handle), payments()) == (True, ["host"])
+    def test_added_call_of_the_same_step(self, call):
+        handle = start_unanswered(lambda: call("host"))
+        deploy(lambda: [call("cleaner"), call("host")])
+        assert (freezes(handle), payments(), done) == (True, ["host"], [])
 
     @pytest.mark.parametrize("shape", ["await", "gather", "group", "task"])
     @pytest.mark.parametrize("new", ["step", "undo", "child"])
@@ -491,6 +494,25 @@ class TestUnanswered:
         deploy(lambda: [do("hold"), renamed("other")])
         assert freezes(handle)
         assert (finish(handle.fork()), payments(), done) == ("succeeded", ["host", "other"], ["hold"])
+
+    @pytest.mark.parametrize("child", [call, spawn])
+    @freeze_on_error
+    def test_call_moves_out_of_a_child_job(self, child):
+        handle = start(lambda: [do("hold"), child("host"), wait()])
+        deploy(lambda: [do("hold"), pay("host"), wait()])
+        assert (freezes(handle), payments()) == (True, ["host"])
+        assert resume(handle, lambda: [do("hold"), child("host"), wait()]) == "succeeded"
+
+    @freeze_on_error
+    def test_next_attempt_of_a_step_need_not_reach_its_child_job(self):
+        @step(max_attempts=2, backoff=[1])
+        def either():
+            if current_step().attempt == 1:
+                spawn("first")
+                raise ConnectionError
+            pay("second")
+
+        assert (finish(start(lambda: either())), payments()) == ("succeeded", ["first", "second"])
 
     @freeze_on_error
     def test_release_check_reports_a_child_job(self):

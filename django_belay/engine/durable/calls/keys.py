@@ -135,10 +135,10 @@ class Keys:
             for record, step in list(self._unreached.values())
             if record.digest
             and read_value(step).get("unfinished") != Unfinished.IGNORE
-            and not any(self._has_ended(parent, step) for parent in (read_header(step) or Header()).parents)
+            and not any(self.has_ended(parent, step) for parent in (read_header(step) or Header()).parents)
         }
 
-    def _has_ended(self, parent: str, step: Step) -> bool:
+    def has_ended(self, parent: str, step: Step) -> bool:
         """Return whether the attempt of a step that made a record has ended. Its next one may take another branch."""
         history = self._steps.history
         if parent in history.steps or FAILED + parent in history.steps or parent in history.bypassed:

@@ -5,7 +5,7 @@ The step history matches a call only with the record at its own position, so it 
 - A job has taken the new branch of a guard into a child job, and a worker with the old code resumes it. The old
   branch's step has no record, so it would run. See ``check_guards()``.
 - A payment was unanswered when its step was renamed or moved into a child job. The new call would get another
-  idempotency key. See ``find_unanswered()``.
+  idempotency key. See ``find_unanswered()``, and ``find_child()`` for the move out of a child job.
 
 Both rules consider only the sequences that the new call holds up, because any other may still reach its own calls.
 """
@@ -138,6 +138,17 @@ class Repeats:
                     return record.call
         return None
 
+    def find_child(self, calls: Calls, sequence: CallSequence, runner: object) -> str | None:
+        """Like ``find_unanswered()``, for a child job. A rollback of the move into that job would repeat its work."""
+        if self._is_exempt(calls):
+            return None
+        for outer in earlier.iter_held_up(sequence, runner):
+            for child in self.children.iter_ahead(calls, outer):
+                record = self._history.steps[child.record]
+                if not any(calls.keys.has_ended(parent, record) for parent in child.parents):
+                    return child.name
+        return None
+
     def _is_in_later_step(self, path: str, sequence: CallSequence) -> bool:
         """Return whether a path is in a ``@step`` call that a sequence has yet to make."""
         head = earlier.get_head(path, sequence)
@@ -149,16 +160,18 @@ class Repeats:
         fork = advise_fork(self._run.job.id, list(self._history.steps.values()), fork)
         self.refuse(
             calls,
-            f"{action} without reaching {unanswered!r}, which an earlier run started and got no answer from.",
+            f"{action} without reaching {unanswered!r}, which an earlier run started.",
             "The new call may repeat that one's effect. Revert the change, or use next_call_was() to let this job "
-            f"finish {unanswered!r} first. {fork}",
+            f"make {unanswered!r} first. {fork}",
             steps,
         )
 
     def refuse(self, calls: Calls, problem: str, advice: str, steps: tuple[str, ...]) -> NoReturn:
+        self.stop(calls, StepMismatch(f"Job {self._run.job.id} {problem} {advice}"), f"It {problem}", steps)
+
+    def stop(self, calls: Calls, error: StepMismatch, difference: str, steps: tuple[str, ...]) -> NoReturn:
         """Stop the run with a mismatch that freezes the job, whatever ``STRICT_REPLAY`` is."""
-        error = StepMismatch(f"Job {self._run.job.id} {problem} {advice}")
-        note_difference(error, f"It {problem}")
+        note_difference(error, difference)
         self.refused.update(["", *steps])
-        calls.request_stop(calls.mismatch(error, f"It {problem}"))
-        raise Refused(f"It {problem}")
+        calls.request_stop(calls.mismatch(error, difference))
+        raise Refused(difference)

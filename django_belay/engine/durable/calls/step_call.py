@@ -56,7 +56,6 @@ from django_belay.engine.durable.history.stored_exceptions import decode_excepti
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
-from django_belay.engine.mismatches import note_difference
 from django_belay.engine.outcomes import (
     ZERO_DELAYS,
     count_zero_delays,
@@ -397,11 +396,16 @@ class StepCall:
     def _find_unanswered(self) -> str | None:
         """Return the earlier run's call that keeps this one from getting a key, if any."""
         calls = self._calls
-        if not (self._history.loaded and calls.keys.has_unfinished and calls.keys.is_new(self._key_record)):
+        if not (
+            self._history.loaded
+            and self._steps.divergences.freezes_on_error
+            and calls.keys.is_new(self._key_record)
+        ):
             return None
         if calls.keys.is_stored(self._key_record):  # An earlier attempt in this run has got it.
             return None
-        return calls.repeats.find_unanswered(calls, self._outer, self._runner)
+        unanswered = calls.repeats.find_unanswered(calls, self._outer, self._runner)
+        return unanswered or calls.repeats.find_child(calls, self._outer, self._runner)
 
     def _note_refusal(self) -> None:
         """Keep an attempt that was stopped before its work from being undone."""
@@ -536,7 +540,8 @@ class StepCall:
                 f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
                 f"cancel it, which runs its compensations. {guard}"
             )
-            note_difference(error, problem)
+            if self._steps.divergences.freezes_on_error:
+                self._calls.repeats.stop(self._calls, error, problem, self._inner_header.parents)
             raise self._calls.request_stop(self._calls.mismatch(error, problem))
         self._steps.divergences.warn(problem, f"Check whether each had its effect once. {guard}")
 
