@@ -75,6 +75,7 @@ ON_BOTH_BACKENDS = (
     f"{API}test_messages.py",
     f"{API}test_rate_flags.py",
     f"{API}test_recovery_model.py::test_deployment_never_moves_money",
+    f"{API}test_recovery_model.py::test_only_a_decision_undoes_work",
     f"{API}test_recovery_model.py::test_previous_release_agrees",
     f"{API}test_replacement.py",
     f"{API}test_serial.py",

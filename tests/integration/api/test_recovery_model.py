@@ -2,7 +2,8 @@
 
 Each seed enqueues a few orders, and then interleaves two workers with an operator who retries, forks, replaces and cancels
 at random, but never forces. In another simulation, a team deploys and rolls back changed code, which must never charge or
-refund a customer. The last test plays these programs on the previous release too, and compares the outcomes.
+refund a customer. A third adds lasting bugs, outages and crashes, after which only a decision may undo work. The last test
+plays the first two kinds of program on the previous release too, and compares the outcomes.
 
 ``BELAY_RECOVERY_SEEDS=500`` searches more seeds, and ``=120:121`` runs only one. ``BELAY_PREVIOUS_RELEASE``
 and ``BELAY_NEW_RELEASE`` name other commits to compare.
@@ -21,6 +22,7 @@ from django_belay.testing import _drain, override_belay, simulated_time
 from tests.compat.previous import MissingCommit
 from tests.compat.scenario import PREVIOUS_RELEASE
 from tests.integration.api.recovery import shop
+from tests.integration.api.recovery.accidents import AccidentSimulation
 from tests.integration.api.recovery.comparison import start_comparison
 from tests.integration.api.recovery.deployments import DeploymentSimulation
 from tests.integration.api.recovery.simulations import SagaSimulation, Simulation
@@ -32,6 +34,9 @@ pytestmark = pytest.mark.needs_owner
 QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 30
 #: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
 QUICK_DEPLOYMENT_SEEDS = (0, 19, 423)
+#: Seed 19 crashes on the last attempt, and seed 55 has a bug in a child job. Seeds 93 and 142 rename an unanswered
+#: payment and move one into a child job. Seed 107 rolls back over a guard that leads into a child job.
+QUICK_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance.
 QUICK_COMPARISON_SEEDS = (4, 21)
 
@@ -71,14 +76,26 @@ def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
     simulate(simulation_class, seed)
 
 
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
-def test_deployment_never_moves_money(simulate, seed, monkeypatch):
+@pytest.fixture
+def simulate_shop(simulate, monkeypatch):
     # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
     monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run, **options: None)
     monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)  # The shop creates all its tasks before one runs.
+    return simulate
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
+def test_deployment_never_moves_money(simulate_shop, seed):
     with override_belay(STRICT_REPLAY="freeze", RATES=shop.RATES):
-        simulate(DeploymentSimulation, seed)
+        simulate_shop(DeploymentSimulation, seed)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("seed", list_seeds(QUICK_ACCIDENT_SEEDS))
+def test_only_a_decision_undoes_work(simulate_shop, seed):
+    with override_belay(DEFAULTS="1.4", RATES=shop.RATES):
+        simulate_shop(AccidentSimulation, seed)
 
 
 @pytest.fixture(scope="module")

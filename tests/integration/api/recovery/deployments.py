@@ -15,7 +15,7 @@ from tests.integration.api.recovery.releases import PAYMENTS, Release
 from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
 from tests.integration.api.recovery.workers import Declined, Worker
 
-ORDERS, MOVES, MAX_RELEASES = 3, 60, 8
+MAX_RELEASES = 8
 
 
 class ShopWorker(Worker):
@@ -27,6 +27,7 @@ class ShopWorker(Worker):
         stopped_in: The scope and the part that it has last left unfinished.
     """
 
+    stopped_in = None
     rates = {
         "pause": (0.05, 0.2),
         "crash": (0.01, 0.03),
@@ -43,6 +44,9 @@ class ShopWorker(Worker):
         if self.is_dead:
             return
         self.ledger.tell(run.job_id, f"is {run.state}" + (f": {run.error!r:.200}" if run.error else ""))
+        self._judge(run)
+
+    def _judge(self, run):
         if isinstance(run.error, StepMismatch | ReplayDiverged):
             self.ledger.note_mismatch(run.job_id)
         elif isinstance(run.error, JobError) or RECORDED_FAILURE in getattr(run.error, "__notes__", ()):
@@ -68,32 +72,42 @@ class ShopWorker(Worker):
         except (ConnectionError, Declined) as error:
             self.ledger.tell(self.job_id, f"gets {error!r}")
             if isinstance(error, Declined):
-                self.ledger.note_failure(self.job_id)
+                self._note_decline()
             raise
         if self._happens(Shutdown):
             self.ledger.tell(self.job_id, f"is STOPPED {where}")
             current_run.get().pending = Shutdown
             raise Shutdown
 
+    def _note_decline(self):
+        self.ledger.note_failure(self.job_id)
+
 
 class DeploymentSimulation(Simulation):
     """The code changes under the orders. In some seeds, the team follows the manual, and no job may freeze."""
 
     ledger_class, worker_class = PaymentLedger, ShopWorker
+    max_orders, moves = 3, 60
 
     def __init__(self, seed, clock):
         super().__init__(seed, clock)
-        self.releases = [Release.create(self.random)]
+        self.releases = [self.create_release()]
         self.is_careful = self.random.random() < 0.25
         self.orders = 0
         self.ledger.tell(None, f"has {self.releases[0]}: {self.releases[0].scopes}")
         self.install(self.releases[0], self.workers)
 
+    def create_release(self):
+        return Release.create(self.random)
+
+    def weigh_moves(self):
+        weights = {self.work: 24, self.wait: 5, self.signal: 2, self.enqueue_next: 3, self.deploy: 2}
+        return weights | {self.finish_rollout: 2, self.roll_back: 2, self.resume: 1, self.cancel: 0.3}
+
     def play(self):
         self.enqueue_next()
-        weights = {self.work: 24, self.wait: 5, self.signal: 2, self.enqueue_next: 3, self.deploy: 2}
-        weights |= {self.finish_rollout: 2, self.roll_back: 2, self.resume: 1, self.cancel: 0.3}
-        for move in self.random.choices(list(weights), list(weights.values()), k=MOVES):
+        weights = self.weigh_moves()
+        for move in self.random.choices(list(weights), list(weights.values()), k=self.moves):
             if not self.ledger.faults:
                 move()
         if not self.ledger.faults:
@@ -110,7 +124,7 @@ class DeploymentSimulation(Simulation):
             self.deploy(worker.stopped_in)
 
     def enqueue_next(self):
-        if self.orders < ORDERS:
+        if self.orders < self.max_orders:
             self.orders += 1
             job = self.random.choice([shop.checkout, shop.acheckout])
             self.ledger.tell(job.enqueue(f"order {self.orders}").id, f"is enqueued: {job.kind}")
@@ -124,10 +138,15 @@ class DeploymentSimulation(Simulation):
         """Change the code. Unless the team is careful, one worker may keep its old code for a while."""
         if len(self.releases) < MAX_RELEASES and not self.workers[0].is_calm:
             is_guarded = self.is_careful or self.random.random() < 0.3
-            release = self.current.change(len(self.releases) + 1, self.random, is_guarded, near)
-            self.releases.append(release)
-            self.ledger.tell(None, f"INSTALLS {release}: {release.scopes}")
-            self.install(release, self.workers[: 2 if self.is_careful else self.random.choice([1, 2])])
+            self.roll_out(self.change(len(self.releases) + 1, is_guarded, near))
+
+    def change(self, number, is_guarded, near):
+        return self.current.change(number, self.random, is_guarded, near)
+
+    def roll_out(self, release):
+        self.releases.append(release)
+        self.ledger.tell(None, f"INSTALLS {release}: {release.scopes}")
+        self.install(release, self.workers[: 2 if self.is_careful else self.random.choice([1, 2])])
 
     def finish_rollout(self):
         self.install(self.current, self.workers)
@@ -181,8 +200,10 @@ class DeploymentSimulation(Simulation):
 
     def audit(self):
         for one in self.list_orders():
-            scope = "job" if one.job.parent_id is None else "child"
-            self.ledger.audit(one, set(self.list_purchases(scope, one.job.input["order"])))
+            self.ledger.audit(one, set(self.list_own_purchases(one.job)))
+
+    def list_own_purchases(self, job):
+        return self.list_purchases("job" if job.parent_id is None else "child", job.input["order"])
 
     def list_purchases(self, scope, order):
         """Yield the purchases of a job. No release adds or removes one."""

@@ -25,6 +25,11 @@ WAITS = ("signal", "sleep")
 SUSPENDING = ("label", "lookup", "pay_with_retries", "pay_with_rate")
 
 
+def get_original(part):
+    """Return the step that a part has replaced, or else the part."""
+    return part.removeprefix("renamed_").removeprefix("delegated_")
+
+
 def list_allowed(parts, scope):
     return [part for part in parts if scope != "block" or part not in SUSPENDING]
 
@@ -90,6 +95,64 @@ class Release:
             index = next(places, random.randint(0, len(lines)))
             lines.insert(index, line.guard(patch, True) if is_guarded else line)
         return Release(number, {**self.scopes, scope: lines}, self if is_guarded else None)
+
+    def replace_payment(self, number, random, is_guarded, near=None):
+        """Return a release with a payment renamed or moved into a child job, if one is left in its first form.
+
+        With a guard, a step that has no key can move too. Without one, nothing tells a worker that its work repeats.
+        """
+        keyless = HARMLESS if is_guarded and random.random() < 0.5 else ()
+        places = [
+            (scope, index)
+            for scope, lines in self.scopes.items()
+            for index, line in enumerate(lines)
+            if line.part in (keyless or PAYMENTS) and all(line.guards.values())
+            if not (keyless and scope == "block")
+        ]
+        stopped = [
+            (scope, index) for scope, index in places if (scope, self.scopes[scope][index].part) == near
+        ]
+        if not places:
+            return None
+        scope, index = random.choice(stopped or places)
+        lines = list(self.scopes[scope])
+        form = "renamed" if scope == "block" else random.choice(["renamed", "delegated", "delegated"])
+        form = "delegated" if keyless else form
+        old, patch = lines[index], f"replace-{number}"
+        new = replace(old, part=f"{form}_{old.part}")
+        lines[index : index + 1] = [old.guard(patch, False), new.guard(patch, True)] if is_guarded else [new]
+        return Release(number, {**self.scopes, scope: lines}, self if is_guarded else None)
+
+    def repair(self, number, mistake):
+        """Return a release that serves the jobs of this one and of its unguarded successor with ``next_call_was()``.
+
+        Return ``None`` for a change that one condition can't repair:
+
+        - A move.
+        - A change among concurrent tasks, which have no order.
+        - A step that was added or removed just before a child job. A job that was waiting for the child records the
+          step after it, so its next call is the child.
+        """
+        changed = [scope for scope, lines in self.scopes.items() if lines != mistake.scopes[scope]]
+        if changed in ([], ["gather"]):
+            return None
+        before, after = self.scopes[changed[0]], mistake.scopes[changed[0]]
+        removed, added = (
+            [one for one in before if one not in after],
+            [one for one in after if one not in before],
+        )
+        if not (removed or added):
+            return None
+        parts = [line.part for line in (*removed, *added, Line("nothing"))]
+        old, lines = (removed[0], before) if removed else (added[0], after)
+        index = lines.index(old)
+        following = [
+            line.part for line in lines[index + 1 :] if line.part not in (*WAITS, "deadline", "compute")
+        ]
+        if parts[1] == "nothing" and following[:1] == ["child"]:
+            return None
+        lines = [*lines[:index], replace(old, part=f"{parts[0]} or {parts[1]}"), *lines[index + 1 :]]
+        return Release(number, {**self.scopes, changed[0]: lines})
 
     def can_resume(self, other):
         """Return whether the manual promises that this code resumes the jobs that ``other`` has run."""

@@ -1,9 +1,13 @@
 """A shop whose jobs run the lines of their worker's release. Each step has an async twin with the same options.
 
 A *purchase* names one line of one order, and must be charged once. No argument depends on the position of its call.
+
+A payment has two other forms that make the same purchase: ``renamed_pay`` is another step, and ``delegated_pay`` is a child
+job. The part ``pay or renamed_pay`` chooses with ``next_call_was()``, which the previous release doesn't have.
 """
 
 import asyncio
+from contextlib import contextmanager
 from functools import partial
 from threading import current_thread as worker
 
@@ -11,14 +15,17 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import transaction
 
+import django_belay
 from django_belay import apatched, current_async_context, current_context, current_step, job, patched, step
-from django_belay.exceptions import StepMismatch
+from django_belay.exceptions import SignalTimeout, StepMismatch
 from tests.integration.api.recovery.jobs import hazard
+from tests.integration.api.recovery.releases import PAYMENTS, get_original
 from tests.integration.api.recovery.workers import Declined
 
 RATES = {"shop": "1/m"}
 RETRIES = {"max_attempts": 2, "backoff": [1], "retry_on": ConnectionError}
 MAX_ATTEMPTS = 3
+DEADLINE_S = 200
 STEPS, ASYNC_STEPS = {}, {}
 #: A block has steps of its own. A rolled-back call may get other arguments in the next run, such as a new primary key,
 #: so a worker cannot tell it from another call of the same step that a release has put in its place.
@@ -79,6 +86,8 @@ def define(name, action, on_loop=None, **options):
     STEPS[name] = step(name=name, **options)(function)
     BLOCK_STEPS[name] = step(name=f"{name}_in_block", **options)(function)
     ASYNC_STEPS[name] = step(name=f"a{name}", **options)(afunction)
+    if name in PAYMENTS:
+        define(f"renamed_{name}", action, on_loop, **options)
 
 
 define("fraud", do_harmless_work)
@@ -96,6 +105,7 @@ define("pay_in_instalments", request_charge, undo=refund, ignore_args="purchase"
 
 
 def list_purchases(order, part):
+    part = get_original(part)
     return [f"{order}.{part}{suffix}" for suffix in ([".1", ".2"] if part == "pay_in_instalments" else [""])]
 
 
@@ -111,9 +121,40 @@ def run_lines(scope, order):
     ]
 
 
+def repair(part, steps):
+    """Return the first of two parts if an earlier run called it here, and otherwise the second."""
+    first, _, second = part.partition(" or ")
+    return second if second and not django_belay.next_call_was(steps[first]) else first
+
+
+def compute(order):
+    """Stand for the code between two calls, which can have a bug or decide to fail the job."""
+    hazard(f"in the code of {order}")
+    if worker().decides_to_fail():
+        current_context().fail("The order is invalid.")
+
+
+@contextmanager
+def noting_expiry(ledger, job_id):
+    try:
+        yield
+    except SignalTimeout:
+        ledger.note_decision(job_id, "misses its deadline")
+        raise
+
+
 def run_part(part, order):
-    ctx = current_context()
-    match part:
+    ctx, steps = current_context(), BLOCK_STEPS if order.endswith(".block") else STEPS
+    match part := repair(part, steps):
+        case "nothing":
+            pass
+        case "compute":
+            compute(order)
+        case "deadline":
+            with noting_expiry(worker().ledger, ctx.id):
+                ctx.wait_signal("packed", timeout=DEADLINE_S)
+        case _ if part.startswith("delegated_"):
+            ctx.call(delegate, order, get_original(part))
         case "signal":
             ctx.wait_signal("packed")
         case "sleep":
@@ -132,10 +173,10 @@ def run_part(part, order):
                 worker().stopped_in = "block", get_lines("block")[0].part
                 hazard("in a block")
         case _:
-            function = (BLOCK_STEPS if order.endswith(".block") else STEPS)[part]
+            function = steps[part]
             for purchase in list_purchases(order, part):
                 function(order, purchase)
-            if part == "pay_for_good":
+            if get_original(part) == "pay_for_good":
                 worker().ledger.withdraw(ctx.id, purchase)
                 ctx.withdraw_undo(function, order, purchase)
                 transaction.on_commit(partial(worker().ledger.note_withdrawn, purchase))
@@ -162,7 +203,16 @@ async def arun_lines(scope, order):
 
 async def arun_part(part, order):
     ctx = current_async_context()
-    match part:
+    match part := repair(part, ASYNC_STEPS):
+        case "nothing":
+            pass
+        case "compute":
+            await sync_to_async(compute)(order)
+        case "deadline":
+            with noting_expiry((await sync_to_async(worker)()).ledger, ctx.id):
+                await ctx.wait_signal("packed", timeout=DEADLINE_S)
+        case _ if part.startswith("delegated_"):
+            await ctx.call(delegate, order, get_original(part))
         case "signal":
             await ctx.wait_signal("packed")
         case "sleep":
@@ -181,7 +231,7 @@ async def arun_part(part, order):
         case _:
             for purchase in list_purchases(order, part):
                 await ASYNC_STEPS[part](order, purchase)
-            if part == "pay_for_good":
+            if get_original(part) == "pay_for_good":
                 ledger = await sync_to_async(lambda: worker().ledger)()
                 await sync_to_async(ledger.withdraw)(ctx.id, purchase)
                 await ctx.withdraw_undo(ASYNC_STEPS[part], order, purchase)
@@ -203,8 +253,8 @@ async def gather(parts, order):
 
 def create_coroutine(part, order):
     """Return a step's own coroutine or, for a part that makes several calls, one that is named after it."""
-    if part not in ("pay_for_good", "pay_in_instalments"):
-        return ASYNC_STEPS[part](order, f"{order}.{part}")
+    if part in ASYNC_STEPS and get_original(part) not in ("pay_for_good", "pay_in_instalments"):
+        return ASYNC_STEPS[part](order, *list_purchases(order, part))
     return arun_part(part, order)
 
 
@@ -241,4 +291,11 @@ async def acheckout(order: str) -> list:
 def subcontract(order: str) -> None:
     begin()
     run_lines("child", order)
+    hazard("at its end")
+
+
+@define_job(kind="recovery.delegate")
+def delegate(order: str, part: str) -> None:
+    begin()
+    run_part(part, order)
     hazard("at its end")
