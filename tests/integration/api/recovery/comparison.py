@@ -60,7 +60,7 @@ class Process:
 
 def read_recommended_settings(source):
     return ast.literal_eval(
-        re.search(r"^BELAY = (\{$.*?^\})", (source / "README.md").read_text(), re.M | re.S)[1]
+        re.search(r"^BELAY = (\{.*?\})$", (source / "README.md").read_text(), re.M | re.S)[1]
     )
 
 
