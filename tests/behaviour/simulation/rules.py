@@ -53,6 +53,9 @@ def check_allowance_is_used(site: Site) -> Iterator[str]:
         one.shape == "gather" and _lacks_slots(one) for one in mix.queues
     ):
         return
+    # Connections are granted in the order of asking, so a woken job that has a slot can still be behind other work.
+    if any(one.connections and one.standing for one in mix.queues):
+        return
     # The units of a queue that has just lost its worker are kept for it until its jobs are late.
     is_lost = any(one.outage in ("stop", "crash") for one in mix.queues)
     settling = (mix.outage[0], mix.outage[0] + period + SETTLING_S) if is_lost else (0, 0)
