@@ -406,6 +406,18 @@ class TestUnanswered:
             assert "without reaching 'pay#1'" in last_error(handle)
             assert (resume(handle, lambda: pay("host")), payments(), done) == ("succeeded", ["host"], [])
 
+    @freeze_on_error
+    def test_failure_before_the_key_leaves_the_change_revertible(self):
+        @step(undo=refund, max_attempts=3, backoff=[0])
+        def flaky(what):
+            fail_once()
+            send(what)
+
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: flaky("host"))
+        assert freezes(handle)
+        assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
+
     def test_rule_needs_the_option(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: renamed("host"))

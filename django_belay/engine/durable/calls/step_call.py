@@ -845,6 +845,10 @@ class StepCall:
         handlers.check_retry(self._calls, error)
         if self._calls.is_recorded(error):
             return
+        if self._definition.undo and (earlier := self._find_unanswered()):
+            # A retry's record would hold this position for a call that may never get its key.
+            action = f"needed another attempt of step {self._name!r}"
+            self._calls.repeats.refuse_for(self._calls, earlier, action, self._inner_header.parents)
         now = services.clock.now()
         delay = delay_after(error, backoff, job, now=now, zero_delays=zero_delays)
         until = now + delay
