@@ -6,6 +6,7 @@ from io import StringIO
 from django.core.management import call_command
 
 from django_belay.contract.state import INCOMPLETE
+from django_belay.db import storage_for_client
 from django_belay.exceptions import (
     ConfigurationError,
     JobError,
@@ -26,6 +27,9 @@ from tests.integration.api.recovery.workers import Declined
 DEFECTS = (TypeError, ConnectionError, ConfigurationError, LeaseLost)
 ACCIDENTS = (*DEFECTS, ServerError, JobError)
 ORDER = re.compile(r"order \d+")
+#: The last function in a call's name, without which it is a position, and the call that a refusal names.
+CALL = re.compile(r"\w+(?=#\d+$)")
+UNREACHED = re.compile(r"without reaching '(.+?)', which an earlier run started")
 MAX_DEFECTS, DAY_S = 2, 25 * 3600
 
 
@@ -207,8 +211,23 @@ class AccidentSimulation(DeploymentSimulation):
                 self.ledger.require(self.ledger.get_order(one.id) in mismatched, one.id, "is still frozen")
             if any(one.job.parent_id for one in self.list_orders("failed")):
                 self.resume_all()  # A job that a mismatch froze has only now seen the failure of its child.
+        for one in filter(self.is_displaced, self.list_orders("paused")):
+            self.cancel_order(one)
+            self.settle()
         for one in reversed(list_jobs(states=INCOMPLETE)):
             self.ledger.require(False, one.id, f"remained {one.state} under {', '.join(map(str, releases))}")
+
+    def is_displaced(self, order):
+        """Return whether, after an unguarded change, another step has finished in the place of an unanswered call.
+
+        No earlier release resumes such a job. The manual asks for code that is written for it, so the team gives up.
+        """
+        names = [step.name for step in storage_for_client().storage.get_steps(order.id)]
+        finished = {CALL.sub("", name) for name in names if not name.startswith("$")}
+        unanswered = {
+            call for entry in order.job.errors for call in UNREACHED.findall(str(entry.get("difference")))
+        }
+        return not self.repair and any(CALL.sub("", call) in finished for call in unanswered - set(names))
 
     def resume_all(self):
         if self.list_orders("paused") and not self.ledger.faults:
