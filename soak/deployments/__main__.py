@@ -1,4 +1,4 @@
-"""Take orders through ten deployments, with kills, overlapping workers and two bad releases."""
+"""Take orders through eleven deployments, with kills, overlapping workers, outages and three bad releases."""
 
 from __future__ import annotations
 
@@ -8,23 +8,18 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from django.core.management import call_command
 
 from soak.bench.site import add_postgres_option, bench_site, journal_site
 from soak.deployments.bank import Bank, serve
-from soak.deployments.releases import RELEASES
-
-if TYPE_CHECKING:
-    from soak.deployments.scenario import Scenario
+from soak.deployments.checks import Observations, run_checks
 
 SETTINGS = "soak.deployments.settings"
-#: Each deployment has three batches of orders.
-BATCHES = 3 * (len(RELEASES) - 1)
+#: With fewer orders, a fault can miss them all. With more, those that wait for the bank can fill a worker.
+MIN_ORDERS, MAX_ORDERS = 100, 300
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -35,17 +30,17 @@ def parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--storage", choices=["postgres", "journal"], default="postgres", help="the storage backend")
-    add("--orders", type=int, default=300, help=f"the number of orders, a multiple of {BATCHES} up to 300")
-    add("--no-freeze", action="store_true", help="set STRICT_REPLAY to True, so that the test fails")
-    add("--keep", action="store_true", help="keep the workers' log")
+    add("--orders", type=int, default=MAX_ORDERS, help=f"the number of orders, at least {MIN_ORDERS}")
+    add("--no-freeze", action="store_true", help="fail jobs instead of freezing them, so that the test fails")
+    add("--keep", action="store_true", help="keep the logs of the workers and the commands")
     add_postgres_option(parser)
     args = parser.parse_args()
-    if args.orders % BATCHES or not 0 < args.orders <= 300:
-        parser.error(f"--orders must be a multiple of {BATCHES} up to 300")
+    if not MIN_ORDERS <= args.orders <= MAX_ORDERS:
+        parser.error(f"--orders must be between {MIN_ORDERS} and {MAX_ORDERS}")
     return args
 
 
-def run(args: argparse.Namespace, bank: Bank, stack: ExitStack) -> Scenario:
+def run(args: argparse.Namespace, bank: Bank, stack: ExitStack) -> Observations:
     directory = Path(tempfile.mkdtemp(prefix="belay-deployments-"))
     if args.keep:
         print(f"Logs: {directory}")
@@ -61,37 +56,7 @@ def run(args: argparse.Namespace, bank: Bank, stack: ExitStack) -> Scenario:
         stack.enter_context(bench_site(name, {}, force=args.postgres, settings=SETTINGS))
     from soak.deployments.scenario import Scenario
 
-    scenario = Scenario(bank, directory, stack, batch=args.orders // BATCHES)
-    scenario.run()
-    return scenario
-
-
-def run_checks(bank: Bank, scenario: Scenario) -> dict[str, tuple[bool, str]]:
-    total = len(scenario.orders)
-    charges, refunds = Counter(bank.list_orders("charge")), bank.list_orders("refund")
-    once = sum(count == 1 for count in charges.values())
-    states = Counter(handle.refresh().state for handle in scenario.orders)
-    rejected = [release for release, is_accepted in scenario.verdicts.items() if not is_accepted]
-    bad = [number for number, release in enumerate(RELEASES) if release.is_bad]
-    moved = bank.count_moved_charges()
-    return {
-        "charges": (
-            once == total,
-            f"{once} of {total} orders were charged once, in {len(bank.log)} requests",
-        ),
-        "refunds": (not refunds, f"{len(refunds)} refunds"),
-        "jobs": (states["succeeded"] == total, str(dict(states))),
-        # A rollback is rejected too if jobs have recorded steps that only the bad release makes.
-        "release-check": (
-            set(bad) <= set(rejected) <= {*bad, *(number + 1 for number in bad)},
-            f"rejected releases {rejected}",
-        ),
-        "faults": (
-            bool(moved and scenario.frozen),
-            f"{moved} charges moved, {len(scenario.frozen)} jobs froze, "
-            f"and {scenario.moved} needed the previous release",
-        ),
-    }
+    return Scenario(bank, directory, stack, orders=args.orders).run()
 
 
 def main() -> int:

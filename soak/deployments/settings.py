@@ -1,4 +1,4 @@
-"""The recommended settings, with short delays. ``SOAK_RELEASE`` selects the code of the jobs."""
+"""The benchmarks' settings, which select ``DEFAULTS``, with short delays. ``SOAK_RELEASE`` selects the jobs' code."""
 
 import os
 
@@ -10,14 +10,13 @@ SOAK_BANK_PORT = int(os.environ["SOAK_BANK_PORT"])
 
 INSTALLED_APPS = ["django_belay", "soak.deployments"]
 BELAY |= {
-    "QUEUES": {os.environ.get("SOAK_QUEUE", "default"): 20},
-    "STRICT_REPLAY": True if os.environ.get("SOAK_NO_FREEZE") else "freeze",
-    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
-    "JOB_LOGS": True,
+    "QUEUES": {"default": 20},
     "BACKOFF": [0.2],
     "LEASE_TTL": 8,
     "SWEEP_INTERVAL": 1,
     "SHUTDOWN_GRACE": 1,
 }
+if os.environ.get("SOAK_NO_FREEZE"):
+    BELAY |= {"STRICT_REPLAY": True, "FREEZE_ON_ERROR": False}
 if DATABASES["default"]["ENGINE"].endswith("sqlite3"):
     DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}
