@@ -418,6 +418,14 @@ class TestUnanswered:
         assert freezes(handle)
         assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
 
+    @freeze
+    @freeze_on_error
+    def test_reverted_job_need_not_reach_the_refused_step(self):
+        handle = start(lambda: [call("host"), wait()])
+        deploy(lambda: [pay("host"), wait()])
+        assert freezes(handle)
+        assert (resume(handle, lambda: [call("host"), wait()]), payments()) == ("succeeded", ["host"])
+
     def test_rule_needs_the_option(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: renamed("host"))

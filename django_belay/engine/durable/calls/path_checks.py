@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import Job
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.exceptions import RetryAfter, Snooze
 from django_belay.records.fork import failed_steps
@@ -116,10 +117,17 @@ def _find_skipped_wait(calls: Calls) -> str | None:
     return without_until(last) if is_wait and calls.history.is_replaying() else None
 
 
+def _has_mismatched(job: Job) -> bool:
+    match job.errors:
+        case [*_, dict(entry)]:
+            return DIFFERENCE in entry and ACCIDENT not in entry
+    return False
+
+
 def _find_skipped_retry(calls: Calls, job: Job) -> str | None:
     """Return the ``@step`` call in which the last attempt failed. It has no record, but the error names it."""
     match = re.fullmatch(r"[^/]+#([0-9]+)", next(iter(failed_steps(job)), ""))
-    if match is None:
+    if match is None or _has_mismatched(job):  # The call was refused, so the right code need not make it.
         return None
     call, number = match[0], int(match[1])
     is_skipped = number > calls.root.steps and call not in calls.history.used
