@@ -118,9 +118,16 @@ class Restoration:
         current = read_field(instance, name, self._django)
         # An unsaved instance with a related one may have been refreshed too. Only its hash can show that.
         may_have_row = self._had_row[index] or (before and instance.pk is not None and instance._state.db)
-        if name in followed.omitted or model_fields.is_key(instance, name) or not may_have_row or (before and current is not OMITTED and before == hash_field(instance, name, current)) or ((not before or name in model_fields.get_names(instance._meta).automatic) and (
-            self._is_known(index, name, current) or (current is OMITTED and not before)
-        )):
+        if (
+            name in followed.omitted
+            or model_fields.is_key(instance, name)
+            or not may_have_row
+            or (before and current is not OMITTED and before == hash_field(instance, name, current))
+            or (
+                (not before or name in model_fields.get_names(instance._meta).automatic)
+                and (self._is_known(index, name, current) or (current is OMITTED and not before))
+            )
+        ):
             self._set(index, name, value)
         elif followed.newer.get(name) != hash_field(instance, name, current):
             self._to_compare[index][name] = value, before

@@ -16,5 +16,17 @@ CORRECTIONS = {
     FORMATTER: "A job's log lost its text and traceback if a formatter returned bytes or a dictionary.",
 }
 
+
+def is_added_warning(text, errors):
+    """Return whether a warning reports a value that the previous release kept silently. It has no workaround.
+
+    Such a warning is accepted only if the job has also lost a worker or left its step history.
+    """
+    causes = {entry.get("type", entry.get("error")) for entry in errors}
+    return "a replay kept another value" in text and not causes.isdisjoint(
+        ["lease_expired", "django_belay.exceptions.StepMismatch"]
+    )
+
+
 #: The corrections whose workarounds this process applies.
 active = set()

@@ -18,7 +18,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import Shutdown
 from django_belay.records.job_log import Tail
 from django_belay.records.reserved import DIVERGED, LOG_SIGNAL
-from tests.integration.api.recovery import edits, probes, shop
+from tests.integration.api.recovery import corrections, edits, probes, shop
 from tests.integration.api.recovery.deployments import DeploymentSimulation, ShopWorker
 from tests.integration.api.recovery.models import MODELS
 from tests.integration.api.recovery.payments import PaymentLedger
@@ -143,8 +143,10 @@ class Relay:
         yield f"{name} ends {handle.state}"
         if handle.state == "succeeded":
             yield f"{name} has the result {handle.result()}"
-        if warnings := storage.find_signal([job_scope(handle.id)], DIVERGED):
-            yield f"{name} has {len(warnings.payload)} warnings"
+        reports = storage.find_signal([job_scope(handle.id)], DIVERGED)
+        texts = reports.payload if reports else []
+        if warnings := [text for text in texts if not corrections.is_added_warning(text, handle.job.errors)]:
+            yield f"{name} has {len(warnings)} warnings"
         if log := storage.find_signal([job_scope(handle.id)], LOG_SIGNAL):
             for line in Tail.decode(log.payload).lines:
                 yield f"{name} has logged {line.message.content} in attempt {line.attempt}"
