@@ -118,19 +118,22 @@ class Restoration:
         current = read_field(instance, name, self._django)
         # An unsaved instance with a related one may have been refreshed too. Only its hash can show that.
         may_have_row = self._had_row[index] or (before and instance.pk is not None and instance._state.db)
-        if (
-            name in followed.omitted
-            or model_fields.is_key(instance, name)
-            or not may_have_row
-            or (before and current is not OMITTED and before == hash_field(instance, name, current))
-            or (
-                (not before or name in model_fields.get_names(instance._meta).automatic)
-                and (self._is_known(index, name, current) or (current is OMITTED and not before))
-            )
-        ):
+        needs_no_check = name in followed.omitted or model_fields.is_key(instance, name) or not may_have_row
+        if needs_no_check or self._is_as_before(index, name, current, before):
             self._set(index, name, value)
         elif followed.newer.get(name) != hash_field(instance, name, current):
             self._to_compare[index][name] = value, before
+
+    def _is_as_before(self, index: int, name: str, current: object, before: object) -> bool:
+        """Return whether a field is as the original call found it, as far as that shows without reading the row."""
+        instance = self._instances[index]
+        if not before:
+            return current is OMITTED or self._is_known(index, name, current)
+        if current is not OMITTED and before == hash_field(instance, name, current):
+            return True
+        # A field with auto_now can have another value in each run.
+        is_automatic = name in model_fields.get_names(instance._meta).automatic
+        return is_automatic and self._is_known(index, name, current)
 
     def _is_known(self, index: int, name: str, value: object) -> bool:
         """Return whether a field has this value from the job's creation of the instance, or from a replayed step."""
