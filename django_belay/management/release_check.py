@@ -86,9 +86,8 @@ class ReleaseCheck:
 
     def run(self, kinds: Sequence[str], on_progress: Callable[[], None]) -> None:
         """Check the unfinished jobs of these kinds and their cleanups, or of all kinds if there are none."""
-        self._check_aborted(
-            kinds
-        )  # This comes first, because a sweeper may enqueue their cleanup jobs meanwhile.
+        # Aborted jobs come first, because a sweeper may enqueue their cleanup jobs meanwhile.
+        self._check_aborted(kinds)
         unfinished = JobFilter(states=INCOMPLETE)
         kinds = list(dict.fromkeys([*kinds, *(CLEANUP + kind.removeprefix(CLEANUP) for kind in kinds)]))
         for jobs in [replace(unfinished, kind=kind) for kind in kinds] or [unfinished]:

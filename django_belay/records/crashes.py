@@ -18,4 +18,5 @@ def has_died(entry: JSON) -> bool:
 
 
 def is_crash(entry: JSON) -> bool:
+    """Return whether the attempt died or timed out."""
     return has_died(entry) or entry.get("type") == TIMEOUT

@@ -54,7 +54,7 @@ class InstanceFields:
         attributes: The names of the other attributes that the step reset, and of the fields that it then left unsaved.
             Release 1.2 did not record them.
         given: The values that the step or the job's code gave to fields that an earlier step had set. It is ``None`` if
-            they are too large, or if an earlier release than 1.4 wrote the record.
+            they are too large, or if a release before 1.4 wrote the record.
     """
 
     models: str = ""

@@ -120,7 +120,7 @@ CALL_KEY = _step(
 )
 #: It has that prefix for the same reason.
 GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
-#: So do these two.
+#: The next two also have that prefix for the same reason.
 UNFROZEN = _step(
     "$sharing:unfrozen:<n>", "The job or an ancestor was unfrozen after an accident.", _HIDDEN, _NOT_FORKED
 )

@@ -1,7 +1,7 @@
 """Find the values that later steps gave to a new model instance, if their records don't list them.
 
 The records of 1.2 and 1.3 number the instances of each call, but don't say which instance of another call that is.
-Their calls' arguments do.
+Their calls' arguments do. A later record is treated in the same way if its list was too large to store.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried
+from django_belay.contract.state import format_state
 from django_belay.engine.accidents import classify_expired_lease
 from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure
 from django_belay.engine.hooks import StoredOutcome, call_hook
@@ -173,7 +174,7 @@ class Reclaimer:
             reclaimed.job_id,
             reclaimed.kind,
             reclaimed.leased_by or "an unknown worker",
-            "frozen" if reclaimed.state == "paused" else reclaimed.state,
+            format_state(reclaimed.state),
             _NEXT.get(reclaimed.state, ""),
             extra=job_log_fields(job)
             if job

@@ -53,8 +53,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _CURE: Final = "Pass every step the primary key instead of the instance, and read the row only inside steps."
-
-
 #: Precedes the hash of a value that a replay can't repeat. Alone, it stands for the result of an expression.
 _DOUBTFUL: Final = "?"
 #: The position of a value that no finished call has recorded.
@@ -122,7 +120,7 @@ class GivenValues:
             return None
 
     def hash_changes(self, instance: Any, followed: Followed, names: Collection[str]) -> dict[FieldKey, str]:
-        """Hash the fields that differ from ``followed.last``. One that has held newer data keeps following the row."""
+        """Hash the fields that differ from ``followed.last``, except for secrets and those that have held newer data."""
         hashes = {}
         for name in names:
             value = read_field(instance, name, self._django)
@@ -261,15 +259,14 @@ class GivenValues:
         unrecorded = self._find_unrecorded() if error and not self._steps.is_read_only else None
         given = encode_given(unrecorded, MAX_FIELD_BYTES) if unrecorded else None
         if given and self._services.hooks.can_write():
-            payload, scope = (
-                self.dump(InstanceFields(attributes=[], given=given)),
-                job_scope(self._job.id),
-            )
-            storage, now = self._services.storage, self._services.clock.now()
+            # A record without ``attributes`` has the format of 1.2, which omits ``given``.
+            payload = self.dump(InstanceFields(attributes=[], given=given))
+            scope, storage, now = job_scope(self._job.id), self._services.storage, self._services.clock.now()
             with self._run.uninterrupted():
                 self._call_storage(lambda: storage.write_signal(scope, GIVEN, payload, now=now))
 
     def _find_unrecorded(self) -> dict[FieldKey, str]:
+        """Return the hashes of the values that this run saved last, and that no call's record has."""
         pending = dict(self._saved)
         for record in self._iter_records(backwards=True) if pending else ():
             for key, hashed in decode_given(record.fields.given or {}):
@@ -288,7 +285,8 @@ class _Index:
     """The positions of the records that give each value.
 
     Attributes:
-        positions: That of each call's last record.
+        positions: The position of each call's last record.
+        earlier: The values in the records that have no ``given``.
     """
 
     def __init__(self, records: Iterator[_Record], unrecorded: InstanceFields | None) -> None:

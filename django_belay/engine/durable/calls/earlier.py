@@ -97,8 +97,7 @@ def iter_held_up(sequence: CallSequence, runner: object) -> Iterator[CallSequenc
 
 
 def _waits_for(owner: object, runner: object) -> bool:
-    if runner is owner or not isinstance(
-        runner, asyncio.Task
-    ):  # A thread runs only calls that are waited for.
+    # A thread runs only calls that are waited for.
+    if runner is owner or not isinstance(runner, asyncio.Task):
         return True
     return isinstance(owner, asyncio.Task) and event_loop.is_awaiting(owner, runner)

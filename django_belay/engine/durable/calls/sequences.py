@@ -20,7 +20,7 @@ from django_belay.registry import JobOptions
 
 
 class _LazyKey:
-    """Fills the empty slot ``idempotency_key`` when it is first read, be it by ``repr()``, ``asdict()`` or a copy."""
+    """Fills the empty slot ``idempotency_key`` when it is first read. ``repr()``, ``asdict()`` and copying read it."""
 
     __slots__ = ("_get_key",)
 

@@ -215,9 +215,8 @@ class SideEffects:
 
     def _can_extend(self, record: DeferredRecord, sequence: CallSequence) -> bool:
         """Return whether another result can join a record: it is the caller's, is not yet written, and has room."""
-        results = (
-            len(record.value) - 2 - ("kinds" in record.value)
-        )  # The others are "unfinished" and "sends".
+        # Every key is a result, except "unfinished", "sends" and the optional "kinds".
+        results = len(record.value) - 2 - ("kinds" in record.value)
         return (
             record.sequence is sequence and self._calls.is_deferred(record) and results < RESULTS_PER_RECORD
         )

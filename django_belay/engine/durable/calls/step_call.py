@@ -829,9 +829,8 @@ class StepCall:
         zero_delays = self._calls.backoffs.count_zero_delays(self._name, self._attempt_number - 1)
         if self._throttle and has_retry_after(error):
             note_pause(error, self._definition.rate or "")
-            repeats = max(
-                zero_delays, count_zero_delays(job)
-            )  # The job's attempts may be repeating the step.
+            # The job's attempts may be repeating the step.
+            repeats = max(zero_delays, count_zero_delays(job))
             self._throttle.pause(
                 delay_after(error, backoff, job, now=services.clock.now(), zero_delays=repeats)
             )

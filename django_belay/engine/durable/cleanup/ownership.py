@@ -57,7 +57,10 @@ def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Ste
 
 
 def list_possible_compensations(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[Step]:
-    """Return what ``take_compensations()`` would if every job that shares them and can be aborted were. Write nothing."""
+    """Return the compensations that a job could have to run, without writing anything.
+
+    This is the result of ``take_compensations()`` if every job that shares them and has not succeeded is aborted.
+    """
     if _is_decided(steps):
         return list_owned(steps)
     histories = _read_histories(storage, job_id)
