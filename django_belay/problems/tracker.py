@@ -17,14 +17,12 @@ from typing import Final
 from django_belay.contract.job import JSON
 from django_belay.problems.base import Level, Problem
 from django_belay.problems.rules import may_be_hidden
+from django_belay.records.reserved import STAGES_KEY
 
 #: Failures that follow this long a gap are a new problem, even if nobody has dealt with the earlier ones.
 QUIET_S: Final = 3600.0
 _ERROR: Final = "error"
 _INCIDENT: Final = "incident"
-# Earlier releases reject an entry with other fields, but drop one that is neither a problem nor announced. The stages
-# are therefore stored as the text of an entry with this key, which is missing if such a release was the last to write.
-_STAGES_KEY: Final = "$stages"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -71,12 +69,12 @@ class Tracker:
         entries = dict(self.entries)
         if self.stages:
             text = json.dumps(self.stages, default=asdict, sort_keys=True)
-            entries[_STAGES_KEY] = Entry(level="warning", text=text, queue=None)
+            entries[STAGES_KEY] = Entry(level="warning", text=text, queue=None)
         return [[key, asdict(entry)] for key, entry in entries.items()]
 
     def load(self, rows: JSON) -> None:
         self.entries = {key: Entry(**values) for key, values in rows}
-        stored = self.entries.pop(_STAGES_KEY, None)
+        stored = self.entries.pop(STAGES_KEY, None)
         self.stages = {
             key: {name: Stage(**values) for name, values in stages.items()}
             for key, stages in (json.loads(stored.text) if stored else {}).items()

@@ -249,6 +249,9 @@ _value(
 )
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
 _value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
+#: Earlier releases reject an entry with other fields, but drop one that is neither a problem nor announced. The stages
+#: are therefore stored as the text of an entry with this key, which is missing if such a release was the last to write.
+STAGES_KEY = _value("$stages", "The entry in `$alerts` that says how each problem has got worse.")
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")
 CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")
 ERASED_MARKER = _value("$erased", "An erased payload or error.")

@@ -24,7 +24,7 @@ SYNC_ONLY = {
     "JobHandle.of_inserted", "JobHandle.of_insertion", "JobHandle.of_job",
     "django_belay.job", "queues.check", "bulk.where", "schedules.make_scheduler",
     "django_belay.step", "django_belay.current_step", "django_belay.current_context",
-    "django_belay.current_async_context", "workflows.call", "workflows.call_kind",
+    "django_belay.current_async_context", "workflows.call", "workflows.call_kind", "django_belay.next_call_was",
 }  # fmt: skip
 IRREGULAR_NAMES = {"WorkflowHandle.wait": "await_end", "BatchHandle.wait": "await_end"}
 #: Properties that read from storage, and their async variants.
