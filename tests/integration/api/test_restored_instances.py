@@ -226,6 +226,36 @@ def test_value_that_the_same_step_gave_is_not_newer_data(release):
     assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved"] * 3, "")
 
 
+def test_failed_step_can_save_a_value_that_an_earlier_step_gave():
+    def main(ctx):
+        update(sale := reserve(), status="shipped")
+        update(sale, status="returned")
+        sale.refresh_from_db()
+        update(sale, status="packed")
+        done.append(sale.status)
+        ship_and_fail_once(sale)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved", "packed"] * 2, "")
+
+
+def test_failed_attempts_can_save_different_fields():
+    changes = [("parcel", "P2"), ("status", "shipped")]
+
+    @step(max_attempts=1)
+    def ship(sale):
+        if changes:
+            name, value = changes.pop()
+            setattr(sale, name, value)
+            sale.save(update_fields=[name])
+            raise ConnectionError
+
+    def main(ctx):
+        update(sale := reserve(), parcel="P1")
+        ship(sale)
+
+    assert (finish(start(main)), done, reported()) == ("succeeded", ["reserved"] * 3, "")
+
+
 def test_given_values_of_an_encrypted_job_are_encrypted():
     with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
         check_shipment("code", encrypted=True)

@@ -256,7 +256,10 @@ class GivenValues:
         """Explain a difference that a kept value may have caused, and store what the next run needs. This blocks."""
         if self._first_loss and (isinstance(error, StepMismatch) or self._steps.divergences.found):
             self._steps.divergences.warn(self._first_loss, _CURE)
-        unrecorded = self._find_unrecorded() if error and not self._steps.is_read_only else None
+        may_resume = error is not None and not self._steps.is_read_only
+        unrecorded = self._find_unrecorded() if may_resume else None
+        if unrecorded and self._cached_index:  # The signal is replaced, so keep its other fields.
+            unrecorded = self._cached_index.unrecorded | unrecorded
         given = encode_given(unrecorded, MAX_FIELD_BYTES) if unrecorded else None
         if given and self._services.hooks.can_write():
             # A record without ``attributes`` has the format of 1.2, which omits ``given``.
@@ -267,14 +270,15 @@ class GivenValues:
 
     def _find_unrecorded(self) -> dict[FieldKey, str]:
         """Return the hashes of the values that this run saved last, and that no call's record has."""
-        pending = dict(self._saved)
+        pending, unrecorded = dict(self._saved), {}
         for record in self._iter_records(backwards=True) if pending else ():
             for key, hashed in decode_given(record.fields.given or {}):
-                if pending.get(key) == hashed:
-                    del pending[key]
+                # Only the latest record counts: a field can return to an earlier value.
+                if key in pending and pending.pop(key) != hashed:
+                    unrecorded[key] = self._saved[key]
             if not pending:
                 break
-        return pending
+        return unrecorded | pending
 
 
 def _get_row_key(instance: Any) -> object:
@@ -292,6 +296,7 @@ class _Index:
     def __init__(self, records: Iterator[_Record], unrecorded: InstanceFields | None) -> None:
         self.positions: defaultdict[str, int] = defaultdict(int)
         self.earlier = EarlierValues()
+        self.unrecorded = dict(decode_given(unrecorded.given or {})) if unrecorded else {}
         self._given: defaultdict[tuple[FieldKey, str], list[float]] = defaultdict(list)
         for number, (call, header, fields, is_finished) in enumerate(records):
             self.positions[call] = number
