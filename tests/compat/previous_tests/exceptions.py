@@ -3,7 +3,15 @@
 #: The tests that must fail, and why. A failure is a break unless the test asserts a wrong result or a private name.
 #: A key is a test's ID. Without its parameters, it stands for every case. To list a test for only one part,
 #: put the part first, as in "api-journal tests/integration/api/test_waits.py::test_timeout".
-EXCEPTIONS: dict[str, str] = {}
+EXCEPTIONS: dict[str, str] = {
+    "tests/integration/api/test_idempotency_keys.py::test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked"
+    f"[{asks}-{failure}]": (
+        "It asserts a wrong result: that patched() skips a fix for a step that called current_step() but never read "
+        "its key. The current version of the test reads the key."
+    )
+    for asks in ["(True,)", "(True, False)", "(False, True)"]
+    for failure in ["error", "timeout"]
+}
 
 #: The private modules and names that the tests import, and where they are now:
 #:
