@@ -22,7 +22,7 @@ from django_belay import conf
 from django_belay._compat.django import clear_query_log, list_connections, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget
-from django_belay.db.job_connections.django_pool import get_max_size, resize_pools
+from django_belay.db.job_connections.django_pool import configure_pools, get_max_size
 from django_belay.db.job_connections.reports import Reports
 from django_belay.engine.run import Run
 
@@ -200,10 +200,10 @@ def close_before_fork() -> None:
 
 def prepare_to_work() -> None:
     """Let Django's pools in a worker process keep one connection, so that its jobs can run on a full server."""
-    resize_pools(min_size=1, max_idle_s=IDLE_S)
+    configure_pools({"min_size": 1, "max_idle": IDLE_S}, overrides=False)
 
 
 def prepare_to_fork() -> None:
     """Prepare to fork processes that run one job at a time, and therefore open connections on demand."""
     close_before_fork()
-    resize_pools(min_size=0)
+    configure_pools({"min_size": 0}, overrides=True)

@@ -6,7 +6,6 @@ start, calls the project's own callbacks, and is available to jobs as ``connecti
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -24,8 +23,8 @@ def get_max_size(database: Mapping[str, Any]) -> int | None:
     return options.get("max_size") or options.get("min_size", 4)
 
 
-def resize_pools(*, min_size: int, max_idle_s: float = math.inf) -> None:
-    """Make the pools open connections beyond ``min_size`` only on demand. Their maximum sizes don't change."""
+def configure_pools(options: Mapping[str, float], *, overrides: bool) -> None:
+    """Give the pools options, in place of the project's own only with ``overrides``. Their maximum sizes stay."""
     for alias, database in connections.settings.items():
         pool = database["OPTIONS"].get("pool")
         if not pool or connections[alias].vendor != "postgresql":
@@ -33,9 +32,6 @@ def resize_pools(*, min_size: int, max_idle_s: float = math.inf) -> None:
         with suppress(ImproperlyConfigured):  # A job that uses the database reports it.
             connections[alias].close()
             connections[alias].close_pool()  # type: ignore[attr-defined]
-        options = {} if pool is True else dict(pool)
-        options["max_size"] = get_max_size(database)
-        options["min_size"] = min(min_size, options.get("min_size", min_size))
-        if max_idle_s < options.get("max_idle", math.inf):
-            options["max_idle"] = max_idle_s
-        database["OPTIONS"] = {**database["OPTIONS"], "pool": options}
+        own = ({} if pool is True else dict(pool)) | {"max_size": get_max_size(database)}
+        merged = {**own, **options} if overrides else {**options, **own}
+        database["OPTIONS"] = {**database["OPTIONS"], "pool": merged}
