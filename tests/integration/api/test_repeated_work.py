@@ -24,7 +24,18 @@ from django_belay.engine.durable.concurrency import activity
 from django_belay.exceptions import Cancel, Fail, StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, done, fail_once, finish, last_error, later, start
+from tests.integration.api.programs import (
+    ado,
+    deploy,
+    do,
+    done,
+    fail_once,
+    finish,
+    last_error,
+    later,
+    reported,
+    start,
+)
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -133,7 +144,57 @@ def spawn(what):
     current_context().spawn(what, payout, {"what": what})
 
 
+def pay_in_named_step(what):
+    current_context().step("pay", lambda: paid.setdefault("named", what))
+
+
+def pay_in_pool(what):
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(pay, [what]))
+
+
 class TestGuards:
+    @pytest.mark.parametrize("new", [call, spawn])
+    @pytest.mark.parametrize("old", [pay_in_named_step, pay_in_pool])
+    @pytest.mark.parametrize("is_in_step", [False, True])
+    @freeze
+    @freeze_on_error
+    def test_old_code_freezes_before_a_call_without_a_position(self, old, new, is_in_step):
+        def job(work):
+            def main():
+                work("host")
+                wait()
+
+            return (lambda: step(name="settle")(main)()) if is_in_step else main
+
+        guarded = job(lambda what: (new if patched("payout-job") else old)(what))
+        handle = start(guarded)
+        deploy(job(old))
+        assert (freezes(handle), payments()) == (True, ["host"])
+        assert (resume(handle, guarded), payments()) == ("succeeded", ["host"])
+
+    @freeze
+    @freeze_on_error
+    def test_old_async_code_freezes_before_a_named_step(self):
+        async def new(ctx):
+            await apatched("payout-job")
+            await ctx.call(payout, "host")
+            await ctx.wait_signal("go")
+
+        async def old(ctx):
+            await ctx.step("pay", paid.setdefault, "named", "host")
+
+        handle = start(new)
+        deploy(old)
+        assert (freezes(handle), payments()) == (True, ["host"])
+
+    @pytest.mark.parametrize("added", [pay_in_named_step, pay_in_pool])
+    @freeze
+    def test_call_without_a_position_needs_freeze_on_error(self, added):
+        handle = start(lambda: [patched("x"), call("host"), wait()])
+        deploy(lambda: [added("other"), call("host"), wait()])
+        assert (finish(handle), payments()) == ("succeeded", ["host", "other"])
+
     @pytest.mark.parametrize(("old", "new"), [(pay, call), (pay, spawn), (spawn, call), (checkout, call)])
     @freeze
     def test_old_code_freezes_before_it_pays_again(self, old, new):
@@ -243,9 +304,73 @@ def beside_thread(guard):
         future.result()
 
 
+def after_recovered_named_step(guard):
+    with suppress(ConnectionError):
+        current_context().step("optional", fail_once)
+        current_context().step("dependent", int)
+    guard()
+    call("a")
+    wait()
+
+
+def after_caught_call_in_pool(guard):
+    with ThreadPoolExecutor() as pool, suppress(ConnectionError):
+        pool.submit(do, "optional", flaky=True).result()
+    guard()
+    call("a")
+    wait()
+
+
+def step_in_branch(guard):
+    ctx = current_context()
+    ctx.first(go=lambda: [wait(), do("note")], child=lambda: [guard(), spawn("a"), ctx.wait_signal("never")])
+
+
+def named_step_on_retry(guard):
+    if current_context().job.attempt > 1:
+        current_context().step("alert", int)
+    guard()
+    spawn("a")
+    fail_once()
+
+
+def named_step_on_retry_of_step(guard):
+    @step(max_attempts=2, backoff=[1])
+    def settle():
+        if current_step().attempt > 1:
+            current_context().step("alert", int)
+        guard()
+        spawn("a")
+        fail_once()
+
+    settle()
+
+
+def named_step_in_branch(guard):
+    ctx = current_context()
+    ctx.first(
+        go=lambda: [wait(), ctx.step("note", int)],
+        child=lambda: [guard(), spawn("a"), ctx.wait_signal("never")],
+    )
+
+
 @pytest.mark.parametrize("is_removed", [False, True])
 @pytest.mark.parametrize(
-    "program", [in_loop, in_step, rolled_back, after_caught_named_step, polling, beside_thread]
+    "program",
+    [
+        in_loop,
+        in_step,
+        rolled_back,
+        after_caught_named_step,
+        polling,
+        beside_thread,
+        after_recovered_named_step,
+        named_step_on_retry,
+        named_step_on_retry_of_step,
+        named_step_in_branch,
+        step_in_branch,
+        after_caught_call_in_pool,
+    ],
 )
 @freeze
 @freeze_on_error
@@ -406,17 +531,110 @@ class TestUnanswered:
             assert "without reaching 'pay#1'" in last_error(handle)
             assert (resume(handle, lambda: pay("host")), payments(), done) == ("succeeded", ["host"], [])
 
+    @pytest.mark.parametrize("undo", [refund, None])
+    @pytest.mark.parametrize("strict", [False, "freeze"])
     @freeze_on_error
-    def test_failure_before_the_key_leaves_the_change_revertible(self):
-        @step(undo=refund, max_attempts=3, backoff=[0])
+    def test_failure_before_the_key_leaves_the_change_revertible(self, undo, strict):
+        @step(undo=undo, max_attempts=3, backoff=[0])
         def flaky(what):
             fail_once()
             send(what)
 
-        handle = start_unanswered(lambda: pay("host"))
-        deploy(lambda: flaky("host"))
+        with override_belay(STRICT_REPLAY=strict):
+            handle = start_unanswered(lambda: pay("host"))
+            deploy(lambda: flaky("host"))
+            assert freezes(handle)
+            assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
+
+    @pytest.mark.parametrize("shape", ["await", "gather"])
+    @freeze
+    @freeze_on_error
+    def test_async_failure_before_the_key_leaves_the_change_revertible(self, shape):
+        @step(max_attempts=3, backoff=[1])
+        async def flaky(what):
+            fail_once()
+            send(what)
+
+        def job(make):
+            async def main():
+                await (make("host") if shape == "await" else asyncio.gather(make("host"), ado("mail")))
+                await ado("receipt")
+
+            return main
+
+        handle = start_unanswered(job(apay))
+        deploy(job(flaky))
         assert freezes(handle)
-        assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
+        assert (resume(handle, job(apay)), payments()) == ("succeeded", ["host"])
+
+    @freeze
+    @freeze_on_error
+    def test_added_step_without_a_key_gets_its_attempts(self):
+        @step(max_attempts=3, backoff=[1])
+        def screen():
+            done.append(current_step().attempt)
+            raise ConnectionError
+
+        def new():
+            with suppress(ConnectionError):
+                screen()
+            pay("host")
+
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(new)
+        assert (finish(handle), done, payments()) == ("succeeded", [1, 2, 3], ["host"])
+
+    @pytest.mark.parametrize(("new", "is_reported"), [(renamed, True), (call, True), (None, False)])
+    @pytest.mark.parametrize("old", [pay, undoable, pay_in_pool])
+    @freeze_on_error
+    def test_retried_step_that_abandons_a_call_gets_a_warning(self, old, new, is_reported):
+        """A rename looks like an attempt that takes another branch, which must not freeze the job."""
+
+        def job(work):
+            return lambda: [step(name="settle", max_attempts=2, backoff=[1])(lambda: work("host"))(), wait()]
+
+        handle = start_unanswered(job(old))
+        deploy(job(new or old))
+        assert finish(handle) == "succeeded"
+        assert ("#1', which never finished" in reported()) == is_reported
+
+    @freeze_on_error
+    def test_move_to_an_enqueue_in_a_transaction_gets_a_warning(self):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: [transaction.atomic()(payout.enqueue)("host").id, do("receipt")])
+        assert finish(handle) == "succeeded"
+        assert "'pay#1', which never finished" in reported()
+
+    @pytest.mark.parametrize("added", [[], ["screen"]])
+    @freeze_on_error
+    def test_advice_offers_a_revert_only_if_that_matches(self, added):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: [*map(do, added), renamed("host")])
+        assert freezes(handle)
+        assert ("you can also revert" in last_error(handle)) == (not added)
+        assert ("Step 'do#1' is now recorded in its place" in last_error(handle)) == bool(added)
+
+    @pytest.mark.parametrize("extra", [later.enqueue, renamed], ids=["enqueue", "key"])
+    @pytest.mark.parametrize("is_in_step", [False, True])
+    @freeze
+    @freeze_on_error
+    def test_call_that_only_a_retry_makes_continues_with_next_call_was(self, extra, is_in_step):
+        def job(is_repaired):
+            def main():
+                if current_context().job.attempt > 1 and not (is_repaired and next_call_was(pay)):
+                    extra("token")
+                pay("host")
+
+            return (lambda: step(name="settle")(main)()) if is_in_step else main
+
+        handle = start_unanswered(job(False))
+        if is_in_step and extra is not renamed:
+            assert (finish(handle), done) == ("succeeded", ["token"])
+        else:
+            assert freezes(handle)
+            assert "even if only a retry makes the new call" in last_error(handle)
+            assert resume(handle, job(True)) == "succeeded"
+        assert payments() == ["host"]
 
     @freeze
     @freeze_on_error

@@ -9,7 +9,7 @@ from typing import Any
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import forced, path_checks
+from django_belay.engine.durable.calls import earlier, forced, path_checks
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.calls.identities import list_digests
 from django_belay.engine.durable.cleanup import handlers
@@ -85,6 +85,7 @@ class ChildCall:
                 if calls.history.loaded:
                     calls.repeats.check_job(calls, description)
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
+                value |= earlier.note_settled(calls, attempt.run.job)
                 record = attempt.steps.record_step(
                     CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
                 )

@@ -15,7 +15,7 @@ from django_belay.contract import envelope, names
 from django_belay.contract.job import NewJob, Step
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls import earlier, path_checks
 from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.tasks import find_sequence
@@ -121,6 +121,7 @@ class ChildJobs:
         if history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
             path = find_sequence(self._calls.sequence).path
             value = {"step": SPAWN + name, "number": 1, "input": identity, "kind": kind, "by": path}
+            value |= earlier.note_settled(self._calls, self._run.job)
             self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.sequence.parents).wrap(value))
         elif CALLED + name not in history.steps or history.is_loaded(CALLED + name):
             self._steps.check_boundary()  # Otherwise, ctx.call() has just checked by writing that record.

@@ -9,6 +9,9 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay._compat import event_loop
+from django_belay.contract.job import Job
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.records.reserved import CALLED, SPAWN_INPUT
@@ -61,6 +64,31 @@ class Children:
                 is_alone(calls) if child.path is None else is_ahead(child.path, sequence)
             ):
                 yield child
+
+
+def note_settled(calls: Calls, job: Job) -> dict[str, str]:
+    """Return the field of a new child job's record that says that every call before it has finished.
+
+    A ``ctx.step()`` or a call in a thread pool leaves no record until then, so a later run may make it again.
+    """
+    if not calls.steps.divergences.freezes_on_error or calls.pool_calls:
+        return {}
+    named = (name for name in list(calls.named_sequences) if name not in calls.sequence.parents)
+    return {"settled": _identify_failure(job)} if all(name in calls.history.steps for name in named) else {}
+
+
+def is_settled(calls: Calls, child: Child, job: Job) -> bool:
+    """Return whether unchanged code has no new call to make before a child job. A retry may have one."""
+    record = calls.history.steps[child.record]
+    is_retried = any(calls.keys.has_ended(parent, record) for parent in child.parents)
+    return not is_retried and read_value(record).get("settled") == _identify_failure(job)
+
+
+def _identify_failure(job: Job) -> str:
+    """Identify a job's latest error, other than a mismatch."""
+    entries = [one for one in job.errors if isinstance(one, dict)] if isinstance(job.errors, list) else []
+    failures = [entry.get("at") for entry in entries if DIFFERENCE not in entry or ACCIDENT in entry]
+    return fingerprint([len(failures), failures[-1:]])[:8]
 
 
 def is_alone(calls: Calls) -> bool:

@@ -111,12 +111,17 @@ class Keys:
             if step.name not in self._steps.history.used and not self._has_passed(record)
         )
 
-    def list_abandoned(self) -> list[str]:
-        """Return the calls of the job's function that may have had an effect, but that this run has not repeated."""
+    def list_abandoned(self, path: str) -> list[str]:
+        """Return the calls that may have had an effect, but that this run has not repeated.
+
+        Args:
+            path: A step, for its calls and those of its tasks, or an empty string for those of the job's function.
+        """
         return [
             record.call
             for record, step in list(self._unreached.values())
-            if not record.path and read_value(step).get("unfinished") != Unfinished.IGNORE
+            if (record.path == path or path in (read_header(step) or Header()).parents[-1:])
+            and read_value(step).get("unfinished") != Unfinished.IGNORE
         ]
 
     def list_unanswered(self) -> list[KeyRecord]:

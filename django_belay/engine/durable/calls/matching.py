@@ -529,12 +529,14 @@ class Calls:
     def look_up(self, sequence: CallSequence) -> RecordedValue | None:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
-            self.link(sequence.path)
-            if sequence.path in self.history.steps:
-                caller = find_sequence(self.sequence)
-                if not caller.is_task and is_caller(caller):
-                    infer_nesting(self.history, sequence.path)
-            return self.steps.look_up(sequence.path)
+            path, caller = sequence.path, find_sequence(self.sequence)
+            is_new = path not in self.history.steps and not self.steps.has_run_before(path)
+            if is_new and self.history.loaded and is_caller(caller):
+                self.repeats.check_guards(self, f"called step {path!r}", caller, caller.owner, is_named=True)
+            self.link(path)
+            if path in self.history.steps and not caller.is_task and is_caller(caller):
+                infer_nesting(self.history, path)
+            return self.steps.look_up(path)
 
     def link(self, step: str) -> None:
         """Record which steps a named step or spawn is nested in, if any."""

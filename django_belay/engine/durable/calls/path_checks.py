@@ -70,11 +70,12 @@ def check_return(calls: Calls, job: Job) -> None:
         _check_patches(calls)
 
 
-def check_abandoned(calls: Calls) -> None:
-    """Warn a job that has succeeded without repeating an unanswered call, as when its step was renamed."""
-    if calls.steps.divergences.freezes and calls.history.loaded:
-        for call in calls.keys.list_abandoned():
-            calls.steps.divergences.warn(
+def check_abandoned(calls: Calls, step: str = "") -> None:
+    """Warn if a job or one of its steps has returned without repeating an unanswered call, as after a rename."""
+    divergences = calls.steps.divergences
+    if (divergences.freezes_on_error or (divergences.freezes and not step)) and calls.history.loaded:
+        for call in calls.keys.list_abandoned(step):
+            divergences.warn(
                 f"An earlier run started step {call!r}, which never finished and was not called again.",
                 "Check whether it had an effect. If the step was renamed, its work may have been done twice.",
             )

@@ -68,14 +68,17 @@ class Repeats:
         if unanswered:
             self.refuse_for(calls, unanswered, f"made {description}", sequence.parents)
 
-    def check_guards(self, calls: Calls, action: str, sequence: CallSequence, runner: object) -> None:
+    def check_guards(
+        self, calls: Calls, action: str, sequence: CallSequence, runner: object, *, is_named: bool = False
+    ) -> None:
         """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
         if not self._checks_guards or self._is_exempt(calls):
             return
         for marker, order in self._markers.items():
-            call = (
-                None if marker in self._history.used else self._find_guarded(calls, order, sequence, runner)
-            )
+            if marker in self._history.used:
+                continue
+            call = None if is_named else self._find_guarded(calls, order, sequence, runner)
+            call = call or self._find_settled(calls, order, sequence, runner)
             if call:
                 self.refuse(
                     calls,
@@ -118,6 +121,19 @@ class Repeats:
         waits = (name for name in skipped if name.startswith(AWAIT) and not name.startswith(CHILDREN_WAIT))
         return next(map(without_until, waits), None)
 
+    def _find_settled(self, calls: Calls, order: int, sequence: CallSequence, runner: object) -> str | None:
+        """Like ``_find_guarded()``, for a ``ctx.step()`` or a call in a thread pool, whose order is not checked."""
+        if not self._freezes_on_error:
+            return None
+        while sequence.submitted_at is not None and sequence.outer:
+            sequence = sequence.outer
+            runner = sequence.owner
+        for outer in earlier.iter_held_up(sequence, runner):
+            for child in self.children.iter_ahead(calls, outer):
+                if child.order > order and earlier.is_settled(calls, child, self._run.job):
+                    return child.name
+        return None
+
     def _iter_skipped(self, order: int) -> Iterator[str]:
         """Yield the records after a marker, up to the first that this run has read."""
         for name in map(self._names.__getitem__, range(order + 1, len(self._names))):
@@ -158,13 +174,28 @@ class Repeats:
     def refuse_for(self, calls: Calls, unanswered: str, action: str, steps: tuple[str, ...]) -> NoReturn:
         fork = "If the service shows that it had no effect, you can fork the job instead."
         fork = advise_fork(self._run.job.id, list(self._history.steps.values()), fork)
+        successor = self._find_successor(calls, unanswered)
+        revert = (
+            f"Step {successor!r} is now recorded in its place, so keep that step instead of reverting the change."
+            if successor
+            else "If the code has changed, you can also revert the change."
+        )
         self.refuse(
             calls,
             f"{action} without reaching {unanswered!r}, which an earlier run started.",
-            "The new call may repeat that one's effect. Revert the change, or use next_call_was() to let this job "
-            f"make {unanswered!r} first. {fork}",
+            f"The new call may repeat that one's effect. Use next_call_was() to let this job make {unanswered!r} "
+            f"first, even if only a retry makes the new call. {revert} {fork}",
             steps,
         )
+
+    def _find_successor(self, calls: Calls, unanswered: str) -> str | None:
+        """Return another step that is recorded at the position of an unanswered call."""
+        if all(record.call != unanswered for record in calls.keys.list_unanswered()):  # It is a child job.
+            return None
+        position = f"{unanswered.rpartition('/')[0]}#{unanswered.rpartition('#')[2]}"
+        headers = filter(None, map(read_header, list(self._history.steps.values())))
+        others = (one.call for one in headers if one.position == position and one.arguments is not None)
+        return next((call for call in others if call != unanswered), None)
 
     def refuse(self, calls: Calls, problem: str, advice: str, steps: tuple[str, ...]) -> NoReturn:
         self.stop(calls, StepMismatch(f"Job {self._run.job.id} {problem} {advice}"), f"It {problem}", steps)

@@ -395,14 +395,16 @@ class StepCall:
 
     def _find_unanswered(self) -> str | None:
         """Return the earlier run's call that keeps this one from getting a key, if any."""
-        calls = self._calls
-        if not (
-            self._history.loaded
-            and self._steps.divergences.freezes_on_error
-            and calls.keys.is_new(self._key_record)
-        ):
+        if not (self._history.loaded and self._steps.divergences.freezes_on_error):
             return None
-        if calls.keys.is_stored(self._key_record):  # An earlier attempt in this run has got it.
+        keys, record = self._calls.keys, self._key_record
+        # If the key is stored, an earlier attempt in this run has got it.
+        return self._find_replaced() if keys.is_new(record) and not keys.is_stored(record) else None
+
+    def _find_replaced(self) -> str | None:
+        """Return the earlier run's call that this one may have replaced, if any."""
+        calls = self._calls
+        if not (self._history.loaded and self._steps.divergences.freezes_on_error):
             return None
         unanswered = calls.repeats.find_unanswered(calls, self._outer, self._runner)
         return unanswered or calls.repeats.find_child(calls, self._outer, self._runner)
@@ -628,6 +630,7 @@ class StepCall:
         if self._has_lost_key:  # The function has caught the mismatch, so its result must not be recorded.
             self._calls.check_stop()
         self._calls.check_refused(self._name)
+        path_checks.check_abandoned(self._calls, self._name)
         self._has_returned = True
         duration = self._services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
@@ -845,7 +848,7 @@ class StepCall:
         if self._calls.is_recorded(error):
             return
         if self._definition.undo and (earlier := self._find_unanswered()):
-            # A retry's record would hold this position for a call that may never get its key.
+            # Only the refusal of a first attempt keeps the step from being undone.
             action = f"needed another attempt of step {self._name!r}"
             self._calls.repeats.refuse_for(self._calls, earlier, action, self._inner_header.parents)
         now = services.clock.now()
@@ -856,7 +859,12 @@ class StepCall:
             value: dict[str, Any] = {"error": encode_exception(error), "until": iso(until), "cause": cause}
             if not services.skips_backoffs and has_zero_delay(error, job, now=now):
                 value[ZERO_DELAYS] = zero_delays + 1
-            self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", self._inner_header.wrap(value))
+            header = self._inner_header
+            if (
+                self._find_replaced()
+            ):  # The next attempt may be refused, so this one must not hold the position.
+                header = replace(header, position="", arguments=None)
+            self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", header.wrap(value))
         worker_log.warning(
             "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
             self._name,
