@@ -23,6 +23,7 @@ class RecoveringStore:
     def __init__(self, own: Callable[[], JournalStore]) -> None:
         self._own = own
         self._owner = own()
+        self._depth = 0
         self._leases: dict[int, tuple[Lease, Any]] = {}
 
     def close(self) -> None:
@@ -45,8 +46,13 @@ class RecoveringStore:
             return getattr(self._owner, name)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            self._replace_owner()
-            result = getattr(self._owner, name)(*args, **kwargs)
+            if not self._depth:  # A callback of an operation must not close that operation's owner.
+                self._replace_owner()
+            self._depth += 1
+            try:
+                result = getattr(self._owner, name)(*args, **kwargs)
+            finally:
+                self._depth -= 1
             if name in ("claim", "claim_limited", "ack_and_claim"):
                 claimed = result[1] if name == "ack_and_claim" else result
                 jobs: list[Job] = claimed.jobs if isinstance(claimed, Claimed) else claimed
