@@ -1,7 +1,8 @@
 """Freeze a job that has work to undo instead of failing it by accident. This is ``FREEZE_ON_ERROR``.
 
 Compensations run once a job is failed or cancelled, so it may fail only by a *decision*, as ``is_decision()`` defines
-it. Any other failure is an *accident*. Whatever is about to fail a job passes that outcome through
+it, or as an ``except`` block makes by calling a step, which its ``UNDONE`` record shows. Any other failure is an *accident*.
+Whatever is about to fail a job passes that outcome through
 ``classify_failure()``: the end of a run, a run that could not start, a rejected ack and an expired lease.
 
 An accident freezes the job as a mismatch does (``engine.mismatches``), which gives its last attempt back. Once it is
@@ -30,7 +31,6 @@ from django_belay.contract.outcome import (
 )
 from django_belay.engine.outcomes import (
     PERMANENT_ERRORS,
-    RECORDED_FAILURE,
     default_delay,
     delay_after,
     is_call_failure,
@@ -52,7 +52,7 @@ from django_belay.exceptions import (
     SignalTimeout,
     StorageError,
 )
-from django_belay.records import unfreezing
+from django_belay.records import handled_error, unfreezing
 from django_belay.records.cleanup import COMPENSATING, UNDONE
 from django_belay.records.compensations import DECLARED, FREEZES_KEY, has_work_to_undo
 from django_belay.records.reserved import CLEANUP, SPAWN
@@ -73,12 +73,10 @@ def is_decision(error: BaseException, options: JobOptions, child_ids: Container[
     error = primary_exception(error)
     if isinstance(error, Fail | BudgetStop):
         return not isinstance(error, Halt)
-    if RECORDED_FAILURE in getattr(error, "__notes__", ()):
-        return True
     leaves = list_leaves(error)
     if any(isinstance(one, (SignalTimeout, *options.give_up_on)) for one in (error, *leaves)):
         return True
-    if any(map(has_ended_by_decision, _iter_failed_children(error, child_ids))):
+    if any(map(has_ended_by_decision, iter_failed_children(error, child_ids))):
         return True
     # These are final whatever ``retry_on`` says, so it has decided nothing about them.
     own = [one for one in leaves if not (isinstance(one, PERMANENT_ERRORS) or is_call_failure(one))]
@@ -107,14 +105,19 @@ def classify_failure(
         error: The exception that ended its run, if there was one.
         known: The records that the run had in memory, if any. They can save reading the history.
     """
-    if not _may_apply(services, job.kind, definition, may_be_child=job.parent_id is not None):
+    if not may_apply(services, job.kind, definition, may_be_child=job.parent_id is not None):
         return failure
     options = definition.options if definition else JobOptions()
     records = _read_records(services, job, options, known)
     child_ids = _list_child_ids(records or {})
-    if UNDONE in (records or ()) or (error is not None and is_decision(error, options, child_ids)):
+    undone = (records or {}).get(UNDONE)
+    if undone:
+        is_decided = not handled_error.is_accident(undone)
+    else:
+        is_decided = error is not None and is_decision(error, options, child_ids)
+    if is_decided:
         return failure if job.parent_id is None else Failed(error={**failure.error, DECISION: True})
-    retry = _find_retry(services, job, options, failure, error, records or {})
+    retry = None if undone else _find_retry(services, job, options, failure, error, records or {})
     if retry:
         return retry
     # If the history can't be read, there may be work to undo.
@@ -128,7 +131,7 @@ def classify_failure(
 def classify_expired_lease(services: Services, job_id: int, kind: str, *, now: datetime) -> Ack | None:
     """Return what to store instead of failing a job whose lease has expired, if anything. This may block."""
     definition = services.registry.find(kind)
-    if not _may_apply(services, kind, definition, may_be_child=True):
+    if not may_apply(services, kind, definition, may_be_child=True):
         return None
     job = services.storage.get_job(job_id)
     outcome = reclaim_outcome(attempt=job.attempt, max_attempts=job.max_attempts, now=now, ready_at=now)
@@ -141,9 +144,7 @@ def classify_expired_lease(services: Services, job_id: int, kind: str, *, now: d
     return None if isinstance(instead, Failed) else Ack(lease, instead)
 
 
-def _may_apply(
-    services: Services, kind: str, definition: JobDefinition | None, *, may_be_child: bool
-) -> bool:
+def may_apply(services: Services, kind: str, definition: JobDefinition | None, *, may_be_child: bool) -> bool:
     """Return whether a job or one of its ancestors may have the option. This reads nothing."""
     if kind.startswith(CLEANUP):  # It has no compensations.
         return False
@@ -188,7 +189,7 @@ def _list_child_ids(records: Records) -> set[int]:
     return {pk for ids in spawns if isinstance(ids, list) for pk in ids if isinstance(pk, int)}
 
 
-def _iter_failed_children(error: BaseException, child_ids: Container[int]) -> Iterator[JobError]:
+def iter_failed_children(error: BaseException, child_ids: Container[int]) -> Iterator[JobError]:
     for one in list_leaves(error):
         if isinstance(one, ChildrenFailed):
             yield from one.failures
@@ -231,7 +232,7 @@ def _describe(entry: Mapping[str, JSON], error: BaseException | None, child_ids:
     error = primary_exception(error)
     if isinstance(error, Halt):
         return error.summary
-    causes = [_name_cause(child) for child in _iter_failed_children(error, child_ids)]
+    causes = [_name_cause(child) for child in iter_failed_children(error, child_ids)]
     if causes:
         return f"A child job failed with {min(causes)}."
     name = min(type(one).__name__ for one in list_leaves(error))

@@ -1,6 +1,7 @@
 """The record of a job that is not retried, because it made durable calls while handling its error.
 
 It is the value of the ``UNDONE`` step. A forced retry renames that step to ``FORCED``, and later runs read it there.
+A job that an accident freezes writes ``FORCED`` itself. See ``engine.durable.cleanup.resuming``.
 """
 
 from __future__ import annotations
@@ -32,12 +33,15 @@ class HandledError:
         is_complete: Whether ``calls`` lists them all. For a record of an earlier release, it has only the last one.
         can_force: Whether a forced retry would run the failed work again.
         fork_point: Otherwise, the call to fork from, if one is known.
+        reopened: After an accident, the records of the failures that no longer count once the job resumes. It is
+            ``None`` after a decision, and without ``FREEZE_ON_ERROR``.
     """
 
     calls: Sequence[str] = ()
     is_complete: bool = True
     can_force: bool = True
     fork_point: str | None = None
+    reopened: Sequence[str] | None = None
 
     @classmethod
     def read(cls, marker: Step, earlier: Sequence[Step], job: Job | None = None) -> HandledError:
@@ -46,6 +50,10 @@ class HandledError:
         if not (isinstance(value, dict) and "calls" in value):
             value = legacy.describe_handled_error(earlier, job)
         return cls(**{field.name: value[field.name] for field in fields(cls) if field.name in value})
+
+    @property
+    def is_accident(self) -> bool:
+        return self.reopened is not None
 
     @property
     def action(self) -> str:
@@ -58,6 +66,11 @@ class HandledError:
 
     def advise(self, job_id: int, steps: Collection[Step] = ()) -> str:
         """Describe how to finish the job, which has these steps."""
+        if self.is_accident:
+            return (
+                "That is no decision to give up. To run the failed work again, unfreeze the job or its parent. If "
+                f'neither is frozen, use "belay_jobs retry {job_id} --force".'
+            )
         if self.can_force:
             otherwise = advise_fork(
                 job_id, steps, "Otherwise fork it from the first step that must run again."
@@ -76,6 +89,16 @@ class HandledError:
             f"If the results of its earlier steps still hold, use fork({self.fork_point!r}) or "
             f'"belay_jobs fork {job_id} --from-step {self.fork_point!r}". Otherwise fork it from an earlier step.'
         )
+
+
+def is_accident(marker: Step | None) -> bool:
+    """Return whether an ``UNDONE`` or ``FORCED`` marker describes an accident."""
+    return marker is not None and list_reopened(marker) is not None
+
+
+def list_reopened(marker: Step) -> list[str] | None:
+    value = read_value(marker)
+    return value.get("reopened") if isinstance(value, dict) else None
 
 
 def find_handled_error(job: Job, steps: Sequence[Step]) -> HandledError | None:

@@ -108,6 +108,7 @@ REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, for
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
 FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced retry passes over.", _HIDDEN)
+AGAIN = _step("$again:<n>:<record>", "A failure of a call that ran again after an accident.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
 SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)

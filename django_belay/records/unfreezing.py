@@ -2,15 +2,18 @@
 
 Unfreezing only changes a job's state, whichever release or SDK does it. The job's next run therefore writes an
 ``UNFROZEN`` record, from which it counts its new attempts. If it then waits for child jobs that it had spawned before, it
-retries those that failed by accident. Each of them gets such a record too, so it does the same for its own.
+retries those that failed by accident. Each of them gets such a record too, so it does the same for its own. So do its
+ancestors, because the same outage may have failed their other children.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 
+from django_belay.contract.error_entry import ADDED_ATTEMPTS
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import ACCIDENT
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.reserved import UNFROZEN
 
@@ -23,6 +26,14 @@ def has_accident(job: Job) -> bool:
     return False
 
 
+def has_mismatch(job: Job) -> bool:
+    """Return whether the last of a job's errors is a mismatch that froze it."""
+    match job.errors:
+        case [*_, dict(entry)]:
+            return DIFFERENCE in entry and entry.keys().isdisjoint((ACCIDENT, ADDED_ATTEMPTS))
+    return False
+
+
 def name_record(job: Job) -> str:
     """Return the name of the record that says that a job resumes after its last error."""
     return f"{UNFROZEN}{_count_errors(job)}"
@@ -31,6 +42,12 @@ def name_record(job: Job) -> str:
 def find_record(names: Iterable[str]) -> str | None:
     """Return the latest ``UNFROZEN`` record among the names of a job's records."""
     return max((name for name in names if name.startswith(UNFROZEN)), key=get_number, default=None)
+
+
+def list_earlier(names: Sequence[str]) -> set[str]:
+    """Return the names of the records that precede a job's latest ``UNFROZEN`` record, if it has one."""
+    record = find_record(names)
+    return set(takewhile(lambda name: name != record, names)) if record else set()
 
 
 def get_number(record: str) -> int:

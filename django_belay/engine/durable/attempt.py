@@ -20,6 +20,7 @@ from django_belay.engine.durable.calls.limit_usage import Throttles
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.cleanup import resuming
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
@@ -177,9 +178,12 @@ class Attempt:
         return self._continuation or value
 
     def _end_with(self, error: BaseException) -> None:
+        must_restart = resuming.pass_over(self.calls, self.run, error)
         self.calls.end(error, parked_on=self.parked_on)
         if self.throttles:
             self.throttles.join_lines(self, error)
+        if must_restart:
+            raise Snooze(self.services.clock.now()) from None
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Await the job's function."""

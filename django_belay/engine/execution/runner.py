@@ -31,6 +31,7 @@ from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.durable.waits.child_waits import park_again
+from django_belay.engine.durable.waits.failed_children import note_unfreeze
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.hooks import call_hook
@@ -43,7 +44,6 @@ from django_belay.engine.shared_keys import warn_about_shared_partition
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
-from django_belay.records import unfreezing
 from django_belay.records.batch import decode_arguments
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
@@ -356,10 +356,7 @@ def _load(attempt: Attempt) -> Awaiting | None:
     """Load a resumed job's history, and return a fork's wait. Any error is raised in place of the job's function."""
     try:
         attempt.calls.cleanup.load()
-        if unfreezing.has_accident(attempt.run.job):
-            record = unfreezing.name_record(attempt.run.job)
-            if not attempt.steps.find(record):
-                attempt.steps.record(record, None)
+        note_unfreeze(attempt)
         return waiting_forks.find_wait(attempt)
     except (BelayError, Interrupt) as error:
         attempt.calls.replace_stop(error)

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from django_belay import client, current_context, step
-from django_belay.exceptions import JobError, LeaseLost
+from django_belay.exceptions import JobError, LeaseLost, StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import Declined, buy, charge, down, refund, repair, run, ship, unfreeze
@@ -252,3 +252,32 @@ def test_unfrozen_jobs_survive_a_crash_at_every_call():
     handle.unfreeze()
     drain(with_scheduled=True, interrupt=True)
     assert (handle.refresh().state, done) == ("succeeded", ["charge", "ship"])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_unfreezing_a_child_also_retries_the_failed_children_of_its_ancestors(is_nested):
+    def leg(ctx, is_early: bool):
+        if is_early:
+            ship()
+        ctx.call(buying) if is_nested else buy(ctx)
+
+    buying, child = define(buy, "programs.buying"), define(leg)
+
+    def function(ctx):
+        charge()
+        ctx.map_children("all", child, [{"is_early": True}, {"is_early": False}])
+
+    handle = run(function)
+    assert (handle.state, children()[0].state) == ("awaiting", "failed")
+    assert (repair(handle), sorted(done)) == ("succeeded", ["charge"] * 3 + ["ship"] * 3)
+
+
+def test_job_that_a_mismatch_froze_also_retries_its_child():
+    function = calls(define())
+    handle = programs.start(function)
+    deploy(lambda ctx: do("other"))
+    with pytest.raises(StepMismatch):
+        drain(with_scheduled=True)
+    assert (handle.refresh().state, children()[0].state) == ("paused", "failed")
+    deploy(function)
+    assert (repair(handle), done) == ("succeeded", ["charge", "ship"])

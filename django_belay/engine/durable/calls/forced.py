@@ -2,6 +2,9 @@
 
 The calls of its exception handler keep their numbers, so that new calls get other names and idempotency keys. They are
 replayed only if a handler makes them again, so a second failure does not repeat a refund.
+
+The calls that followed an accident are passed over in the same way, but any equal call replays them. One that has an
+undo is never passed over, because the call that replaced it might pay again.
 """
 
 from __future__ import annotations
@@ -29,11 +32,20 @@ def number_step(history: History, sequence: CallSequence, name: str, arguments: 
             recorded.call == join_path(sequence.path, f"{name}#{number}") and recorded.arguments == arguments
         )
 
-    while sequence.position in history.calls and history.calls[sequence.position].call in history.bypassed:
+    def is_passed_over(number: int) -> bool:
+        recorded = history.calls.get(f"{sequence.path}#{number}")
+        if recorded is None or recorded.call not in history.bypassed:
+            return False
+        return recorded.call not in history.reusable or not (
+            is_same(number) or recorded.call in history.undoable
+        )
+
+    while is_passed_over(sequence.steps + 1):
         sequence.steps += 1
         sequence.bypassed += (sequence.steps,)
-    for number in sequence.bypassed if sys.exception() else ():
-        if is_same(number):
+    for number in sequence.bypassed:
+        may_replay = sys.exception() or history.calls[f"{sequence.path}#{number}"].call in history.reusable
+        if may_replay and is_same(number):
             sequence.bypassed = tuple(other for other in sequence.bypassed if other != number)
             return number
     sequence.steps += 1
@@ -42,7 +54,7 @@ def number_step(history: History, sequence: CallSequence, name: str, arguments: 
 
 def warn_if_skipped(history: History, job: Job, call: str) -> None:
     """Tell the person who forced the retry that a handler's call will return its old result."""
-    if call in history.bypassed:
+    if call in history.bypassed and call not in history.reusable:
         message = (
             "Job %s (%s) skipped %r, because its exception handler made that call before the forced retry."
         )
@@ -51,4 +63,4 @@ def warn_if_skipped(history: History, job: Job, call: str) -> None:
 
 def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
     """Return whether a ``ctx.call()`` must take the next number, because a handler recorded this one."""
-    return spawn in history.bypassed and not (is_same and sys.exception())
+    return spawn in history.bypassed and not (is_same and (sys.exception() or spawn in history.reusable))

@@ -96,7 +96,7 @@ def _iter_steps(
     positions: StepPositions, calls: Calls, sequence: CallSequence, step: str | None
 ) -> Iterator[_Candidate]:
     history, number = calls.history, sequence.steps + 1
-    while not history.bypassed.isdisjoint(positions.find(sequence.path, number)):
+    while history.bypassed.intersection(positions.find(sequence.path, number)) - history.reusable:
         number += 1
     if history.loaded and f"{sequence.path}#{number}" not in history.calls:
         # An unanswered call is still due if an added step has taken its position, even if the caller is in that step.

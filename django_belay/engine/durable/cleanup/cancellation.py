@@ -38,7 +38,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, takewhile
 from typing import Any, NoReturn
 
@@ -49,6 +49,7 @@ from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
+from django_belay.engine.accidents import may_apply
 from django_belay.engine.durable.calls.sequences import CallSequence, find_handled, is_handling
 from django_belay.engine.durable.cleanup import stack
 from django_belay.engine.durable.cleanup.cleanup_code import (
@@ -103,6 +104,8 @@ class Cleanup:
         has_started: Whether this run has recorded ``STARTED``.
         tasks: The tasks that have to unwind before the run ends.
         refused: The markers to record, because the job suspended inside a block with durable cleanup.
+        options: Those of the job's definition.
+        has_passed_over: Whether this run has recorded an accident as ``FORCED``. See ``resuming``.
     """
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
@@ -110,6 +113,8 @@ class Cleanup:
         self._services = services
         self._steps = steps
         self.job = run.job
+        self.options = run.definition.options
+        self.has_passed_over = False
         has_cleanup_kind = run.job.kind.startswith(CLEANUP)
         self.is_cleanup_job = has_cleanup_kind and not is_compensating(run.job)
         # Each cancellation of a job is numbered by the entry that it adds to the job's errors.
@@ -136,6 +141,13 @@ class Cleanup:
     @property
     def reason(self) -> str:
         return self._recorded_reason or self._run.cancel_reason
+
+    @cached_property
+    def may_freeze(self) -> bool:
+        """Whether an accident of this run may freeze the job or an ancestor."""
+        job, definition = self._run.job, self._run.definition
+        is_child = job.parent_id is not None
+        return self._may_mark and may_apply(self._services, job.kind, definition, may_be_child=is_child)
 
     @property
     def is_requested(self) -> bool:

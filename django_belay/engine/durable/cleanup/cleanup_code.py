@@ -65,6 +65,15 @@ def is_in_finally(frame: FrameType) -> bool:
     return _is_executing(frame, [one for block in _find_try_blocks(code) for one in block.finalbody])
 
 
+def is_in_except(frame: FrameType) -> bool:
+    """Return whether a frame is in an ``except`` block outside a library."""
+    code = frame.f_code
+    if not (code.co_exceptiontable and is_project(frame.f_globals.get("__name__", ""), "")):
+        return False
+    handlers = [handler for block in _find_try_blocks(code) for handler in block.handlers]
+    return _is_executing(frame, [one for handler in handlers for one in handler.body])
+
+
 def _is_executing(frame: FrameType, statements: Iterable[ast.stmt]) -> bool:
     return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
 

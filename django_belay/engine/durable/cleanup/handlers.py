@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
-from django_belay.engine.accidents import is_decision
+from django_belay.engine.accidents import is_decision, iter_failed_children
 from django_belay.engine.durable.calls.sequences import list_handled
-from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
+from django_belay.engine.durable.cleanup.cleanup_code import is_in_except, is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
-from django_belay.engine.outcomes import is_final
+from django_belay.engine.outcomes import is_final, list_leaves
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, ChildrenFailed, Fail
-from django_belay.records.compensations import DECLARED
+from django_belay.records.compensations import DECLARED, has_work_to_undo
 from django_belay.records.handled_error import RETRY_HINT, HandledError
-from django_belay.records.reserved import FAILED, SPAWN
-from django_belay.records.step_history import read_header
+from django_belay.records.reserved import CHILD_FAILURES, FAILED, SPAWN
+from django_belay.records.step_history import read_header, read_value
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -29,11 +29,15 @@ _MAX_CALLS = 1_000
 
 
 class Handled(NamedTuple):
-    """An exception, the calls that its handler made, and whether there was work to undo before them."""
+    """An exception, the calls that its handler made, and whether there was work to undo before them.
+
+    ``decided`` lists all the run's exceptions for which an ``except`` block has called a step or started a child job.
+    """
 
     error: Exception
     calls: list[str]
     has_work: bool
+    decided: list[BaseException]
 
 
 def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
@@ -46,13 +50,28 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     if not isinstance(error, Exception):
         return
     if not (calls.handled and calls.handled.error is error):
-        calls.handled = Handled(error, [], _has_work(calls))
+        decided = calls.handled.decided if calls.handled else []
+        if find_sources(calls, error, decided):
+            decided.append(error)
+        calls.handled = Handled(error, [], _has_work(calls), decided)
     calls.handled.calls.append(name)
+    if calls.cleanup.may_freeze and _is_in_except(calls):
+        calls.handled.decided.extend([error, *list_leaves(error)])
     if not is_named:
         calls.handler_calls.append((name, list_handled()))
     may_undo = calls.handled.has_work and not is_named and not calls.is_recorded(error)
     if may_undo and not any(map(is_in_finally, list_callers(calls.sequence))):
         calls.final_errors.append(error)
+
+
+def _is_in_except(calls: Calls) -> bool:
+    """Return whether the nearest block that handles the caller's exception is not a ``finally`` block or an exit."""
+    for frame in list_callers(calls.sequence):
+        if is_in_finally(frame):
+            return False
+        if is_in_except(frame):
+            break
+    return True
 
 
 def _has_work(calls: Calls) -> bool:
@@ -66,12 +85,12 @@ def check_retry(calls: Calls, error: BaseException) -> None:
     """Report an error that allows a retry although it was raised again after a step. Make it final if strict."""
     if calls.handled is None or isinstance(error, Fail) or calls.is_recorded(error):
         return
-    handled, (name, *_), _ = calls.handled
+    handled, name = calls.handled.error, calls.handled.calls[0]
     if not stands_for(calls, error, handled):
         return
     if calls.steps.divergences.is_strict:
         calls.final_errors.append(error)
-    else:
+    elif name not in calls.history.reusable:  # Otherwise, the job has already been frozen for this.
         calls.diverge(
             f"It called {name!r} while handling {type(handled).__name__}, and a retry does not run earlier steps again.",
             RETRY_HINT,
@@ -104,19 +123,68 @@ def find_sources(calls: Calls, error: BaseException, known: Sequence[BaseExcepti
 
 def describe(calls: Calls, error: BaseException) -> HandledError:
     """Describe the handler of an error for which ``forbids_retry()`` is true."""
+    if is_resumable(calls, error):
+        names = _list_calls(calls, error) if calls.is_recorded(error) else []
+        return HandledError(calls=names[:_MAX_CALLS], reopened=list_failure_records(calls, error))
     if not calls.is_recorded(error):
         error = error.__context__ or error
     failures = find_sources(calls, error, calls.recorded_errors)
-    sources = set(map(id, [error, *failures, *find_sources(calls, error, calls.final_errors)]))
-    names = [name for name, handled in calls.handler_calls if not sources.isdisjoint(map(id, handled))]
-    if calls.handled and stands_for(calls, error, calls.handled.error):
-        names = list(dict.fromkeys(names + calls.handled.calls))
+    names = _list_calls(calls, error)
     if failures:
         points = filter(None, (_find_failed_call(calls, failure) for failure in failures))
         return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=next(points, None))
     if len(names) > _MAX_CALLS or _has_moved_on(calls, names):
         return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=names[0])
     return HandledError(calls=names)
+
+
+def _list_calls(calls: Calls, error: BaseException) -> list[str]:
+    """Return the steps and spawns that the job has made while handling an error."""
+    known = [*calls.recorded_errors, *calls.final_errors]
+    sources = set(map(id, [error, *find_sources(calls, error, known)]))
+    names = [name for name, handled in calls.handler_calls if not sources.isdisjoint(map(id, handled))]
+    if calls.handled and stands_for(calls, error, calls.handled.error):
+        names = list(dict.fromkeys(names + calls.handled.calls))
+    return names
+
+
+def is_resumable(calls: Calls, error: BaseException) -> bool:
+    """Return whether an error is an accident after which an unfreeze, of the job or an ancestor, may resume the job."""
+    cleanup = calls.cleanup
+    if not cleanup.may_freeze or is_decision(error, cleanup.options, calls.spawn_of_child):
+        return False
+    if calls.handled and find_sources(calls, error, calls.handled.decided):
+        return False
+    return cleanup.job.parent_id is not None or is_frozen_by_accident(calls)
+
+
+def is_frozen_by_accident(calls: Calls) -> bool:
+    """Return whether an accident would freeze the job itself."""
+    records = calls.history.steps
+    may_freeze = calls.steps.divergences.freezes_on_error and DECLARED in records
+    return may_freeze and has_work_to_undo(list(records.values()))
+
+
+def list_failure_records(calls: Calls, error: BaseException) -> list[str]:
+    """Return the records that would make a later run raise an error again."""
+    history, records = calls.history, []
+    failures = find_sources(calls, error, calls.recorded_errors)
+    for failure in failures:
+        for name in (FAILED + step for step in step_field(failure).get("steps", ())):
+            if name in history.steps:
+                records.append(name)
+                if history.is_loaded(name):  # This run has not seen what the step's own handlers did.
+                    break
+    errors = (error, error.__cause__ or error, *failures)
+    ids = {child.job_id for one in errors for child in iter_failed_children(one, calls.spawn_of_child)}
+    parts = [step for name, step in list(history.steps.items()) if ids and name.startswith(CHILD_FAILURES)]
+    waits = {
+        step.name.rpartition(":")[0]
+        for step in parts
+        if any(one["job_id"] in ids for one in read_value(step))
+    }
+    records += [step.name for step in parts if step.name.rpartition(":")[0] in waits]
+    return list(dict.fromkeys(records))
 
 
 def _find_failed_call(calls: Calls, failure: BaseException) -> str | None:
@@ -144,6 +212,8 @@ def _has_moved_on(calls: Calls, names: Sequence[str]) -> bool:
 
 def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
     """Return whether the job fails for good with an error that it has moved past, or while handling one."""
+    if calls.cleanup.has_passed_over:
+        return False
     if calls.is_recorded(error):
         return True
     handled = error.__context__

@@ -9,8 +9,9 @@ from functools import cached_property
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history.gaps import Gaps
+from django_belay.engine.durable.history.reopened import Reopened
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.compensations import DECLARED, ENDED
+from django_belay.records.compensations import DECLARED, ENDED, find_undone_step
 from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
@@ -19,7 +20,6 @@ from django_belay.records.reserved import (
     CHILDREN_WAIT,
     EFFECTS,
     FAILED,
-    FORCED,
     FREE_RETRY,
     MESSAGE_SIGNAL,
     NESTED,
@@ -69,6 +69,8 @@ class History:
         place_markers: The last marker that holds the place of each step that has one.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
         bypassed: The calls and records of the exception handlers that a forced retry passes over.
+        reusable: Those among them that followed an accident. They are replayed wherever the job makes them again.
+        stored_names: The records that must be stored under another name. See ``Reopened``.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
 
@@ -89,7 +91,9 @@ class History:
         # The records that every later run must reach, each with the name of its call. The next one is last.
         self._expected: list[tuple[str, str]] = []
         self.version: int | None = None
-        for step in steps:
+        reopened = Reopened(steps)
+        self.stored_names = reopened.stored_names
+        for step in reopened.steps:
             header = read_header(step)
             self._index(step, header)
             if header:
@@ -106,9 +110,9 @@ class History:
                 self._expected.append((step.name, expected_call))
         self._expected.reverse()
         self.bypassed: set[str] = set()
-        for name in self._names:
-            if name.startswith(FORCED):
-                self._read_forced_retry(name)
+        self.reusable: set[str] = set()
+        for name, following in reopened.following.items():
+            self._read_forced_retry(name, following)
         self._loaded = dict.fromkeys(self.steps)
         #: The number of records that earlier runs made.
         self.loaded = len(self._loaded)
@@ -118,19 +122,27 @@ class History:
         if self.placed:  # These may follow a step that has just been moved.
             self._sort(self.placed)
 
-    def _read_forced_retry(self, marker: str) -> None:
-        """Stop expecting the calls that the job made from the start of its exception handler to ``marker``."""
+    def _read_forced_retry(self, marker: str, following: Container[str]) -> None:
+        """Stop expecting the calls that the job made from its failure or its exception handler to ``marker``."""
         names = self._names[: self._order[marker]]
         handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
         records = self._list_records(handled.calls)
-        self.bypassed |= records
-        start = next((index for index, name in enumerate(names) if name in records), len(names))
+        start = next((i for i, name in enumerate(names) if name in records or name in following), len(names))
         optional = set(names[start:])
+        if handled.is_accident:
+            records = optional | {name.removeprefix(FAILED) for name in optional}
+            self.reusable |= records
+        self.bypassed |= records
         self._expected = [(name, call) for name, call in self._expected if name not in optional]
         for name in optional:
             header = read_header(self.steps[name])
             if header and header.call:
                 self.unreached[header.position].discard(header.call)
+
+    @cached_property
+    def undoable(self) -> set[str]:
+        """The ``@step`` calls for which earlier runs have declared an undo."""
+        return set(filter(None, map(find_undone_step, self._loaded)))
 
     def _list_records(self, calls: Iterable[str]) -> set[str]:
         """Return the names of steps and spawns, and of the records that belong to them."""
@@ -204,7 +216,7 @@ class History:
 
     def _is_awaited(self, name: str) -> bool:
         is_expected = self._is_unused_call(name) or (name.startswith(WOKE) and name not in self.used)
-        return is_expected and name not in self._inside_finished
+        return is_expected and name not in self._inside_finished and name not in self.reusable
 
     @cached_property
     def gaps(self) -> Gaps:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -222,6 +223,8 @@ class StepRecords:
         """Record a step and charge its cost to every budget that includes the job."""
         job = self._run.job
         ancestors = get_ancestors(job) if step.has_cost else ()
+        if self._history and step.name in self._history.stored_names:
+            step = replace(step, name=self._history.stored_names[step.name])
         try:
             return storage.put_step(job.id, step, ancestor_ids=ancestors, now=self._services.clock.now())
         except JobNotFound:

@@ -124,6 +124,13 @@ class ChildrenWait(Wait[list[JSON]]):
         return step.startswith(SPAWN) and step in history.used and step in history.steps
 
     def has_ended(self) -> bool:
+        is_reopened = (
+            f"{self._failures}:1" in self._steps.history.stored_names and not self._has_recorded_failures
+        )
+        if (
+            is_reopened and self._calls.cleanup.is_requested
+        ):  # Like a step that would run again, it gets Cancel.
+            return False
         # The children may have been retried together with a parent that did not handle their failure.
         return self._steps.find(self.name) is not None and self.poll()
 

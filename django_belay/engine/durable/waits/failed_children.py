@@ -5,21 +5,48 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
 
 from django_belay.contract import envelope, names
 from django_belay.contract.actions import Retry
 from django_belay.contract.error_entry import job_error
+from django_belay.contract.job import Job
+from django_belay.contract.state import is_terminal
 from django_belay.engine.accidents import has_ended_by_decision
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.child_jobs import read_ids
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import JobNotFound
-from django_belay.records import unfreezing
+from django_belay.records import handled_error, unfreezing
+from django_belay.records.cleanup import UNDONE
 from django_belay.records.reserved import CHILD_FAILURES, CHILDREN_RETRIED
 from django_belay.records.step_history import read_value
 from django_belay.storage.base import ChildOutcome, NewStep, writes
 from django_belay.storage.base.continuations import get_latest
+
+
+def note_unfreeze(attempt: Attempt) -> None:
+    """If the job has just been unfrozen, record that in its history and in those of its ancestors. This blocks."""
+    job, steps = attempt.run.job, attempt.steps
+    if unfreezing.has_accident(job) or (steps.divergences.freezes_on_error and unfreezing.has_mismatch(job)):
+        record = unfreezing.name_record(job)
+        if not steps.find(record):
+            steps.retry(partial(_note_in_ancestors, attempt))
+            steps.record(record, None)
+
+
+def _note_in_ancestors(attempt: Attempt) -> None:
+    job, services = attempt.run.job, attempt.services
+    with suppress(JobNotFound), services.gate:
+        while job.parent_id is not None:
+            job = services.storage.get_job(job.parent_id)
+            if is_terminal(job.state):
+                return
+            _put_record(attempt, job)
+
+
+def _put_record(attempt: Attempt, job: Job) -> None:
+    record = NewStep(name=unfreezing.name_record(job), value=envelope.encode(None))
+    attempt.services.storage.put_step(job.id, record, now=attempt.services.clock.now())
 
 
 def retry_failed(attempt: Attempt, spawns: Sequence[str], outcomes: Mapping[int, ChildOutcome]) -> bool:
@@ -30,7 +57,7 @@ def retry_failed(attempt: Attempt, spawns: Sequence[str], outcomes: Mapping[int,
     if record is None or steps.is_read_only or cleanup.is_cleanup_job or cleanup.is_requested:
         return False
     records = steps.history.steps
-    earlier = set(takewhile(lambda name: name != record, steps.names()))
+    earlier = unfreezing.list_earlier(steps.names())
     # The job has acted on these failures, perhaps by doing the same work in another way.
     handled = [records[name] for name in steps.names() if name.startswith(CHILD_FAILURES)]
     failed -= {fields["job_id"] for step in handled for fields in read_value(step)}
@@ -60,9 +87,9 @@ def _retry(attempt: Attempt, job_id: int) -> None:
         child = get_latest(storage, job_id)
         if child.state != "failed":
             return
-        record = NewStep(name=unfreezing.name_record(child), value=envelope.encode(None))
-        storage.put_step(child.id, record, now=now)
-        [result] = writes.control(storage, Retry(), [child.id], now)
+        _put_record(attempt, child)
+        force = handled_error.is_accident(storage.find_step(child.id, UNDONE))
+        [result] = writes.control(storage, Retry(force=force), [child.id], now)
         if result.state == "failed":
             message = "Job %s (%s) was unfrozen, but could not retry its child job %s: %s"
             worker_log.warning(

@@ -1,0 +1,342 @@
+"""An error that other durable calls have followed is still an accident, and one unfreeze runs its work again."""
+
+import asyncio
+import contextlib
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from django_belay import client, current_step, step
+from django_belay.exceptions import JobError, StepMismatch
+from django_belay.testing import drain, override_belay
+from tests.integration.api import accidents, programs
+from tests.integration.api.accidents import charge, down, refund, repair, run, ship, unfreeze
+from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, failures, later
+
+clock, outage = programs.clock, accidents.outage
+
+
+@step
+async def aship(what: str = "ship"):
+    failures[what] += 1
+    if what in down:
+        raise ConnectionError
+    done.append(what)
+
+
+@contextlib.contextmanager
+def lock():
+    try:
+        yield
+    finally:
+        do("after")
+
+
+def in_finally(ctx):
+    try:
+        ship()
+    finally:
+        do("after")
+
+
+def in_with(ctx):
+    with lock():
+        ship()
+
+
+def has_bug(ctx):
+    with lock():
+        {}["missing"] if down else None
+    ship()
+
+
+@step
+def deliver():
+    with lock():
+        ship()
+
+
+def nested(ctx):
+    deliver()
+
+
+def nested_twice(ctx):
+    try:
+        deliver()
+    finally:
+        ctx.sleep("pause", 600)
+
+
+def parks(ctx):
+    try:
+        ship()
+    finally:
+        ctx.sleep("pause", 600)
+        do("after")
+
+
+def reads_time(ctx):
+    do("after")
+    try:
+        ship()
+    except ConnectionError:
+        ctx.now()
+        raise
+
+
+def enqueues(ctx):
+    try:
+        ship()
+    finally:
+        later.enqueue("after")
+        ctx.now()
+
+
+def calls_in_finally(ctx):
+    try:
+        ship()
+    finally:
+        ctx.call(later, "after")
+
+
+def waits_for_child(ctx):
+    with lock():
+        ctx.call(deploy(lambda: ship(), "programs.child"))
+
+
+def raises_result(ctx):
+    child = deploy(lambda: ship(), "programs.child")
+    [result] = ctx.map_children("all", child, [{}], return_exceptions=True)
+    do("after")
+    if isinstance(result, JobError):
+        raise result
+
+
+def in_pool(ctx):
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(ship)
+        wait([future])
+        do("after")
+        future.result()
+
+
+async def in_task(ctx):
+    task = asyncio.create_task(aship())
+    await asyncio.wait([task])
+    await ado("after")
+    await ctx.sleep("pause", 600)
+    await task
+
+
+async def gathers(ctx):
+    [error, _] = await asyncio.gather(aship(), ctx.sleep("pause", 600), return_exceptions=True)
+    await ado("after")
+    if error:
+        raise error
+
+
+async def child_in_task(ctx):
+    task = asyncio.create_task(ctx.call(deploy(lambda: ship(), "programs.child")))
+    await asyncio.wait([task])
+    await ado("after")
+    await task
+
+
+SHAPES = [
+    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, enqueues, calls_in_finally,
+    waits_for_child, raises_result, in_pool, in_task, gathers, child_in_task,
+]  # fmt: skip
+
+
+def paid(shape):
+    """Return a job that has work to undo, and that makes another call after those of a shape."""
+
+    def function(ctx):
+        ctx.on_abort(refund)
+        do("start")
+        shape(ctx)
+        do("end")
+
+    async def async_function(ctx):
+        await ctx.on_abort(refund)
+        await ado("start")
+        await shape(ctx)
+        await ado("end")
+
+    return async_function if asyncio.iscoroutinefunction(shape) else function
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_job_is_frozen_and_resumes_without_repeating_work(shape, is_child):
+    child = deploy(shape, "programs.middle")
+    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
+    assert (handle.state, done) == ("paused", ["start", "after"])
+    assert (unfreeze(handle), done) == ("paused", ["start", "after"])
+    assert client.replay(handle.id).divergences == []
+    assert (repair(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert client.replay(handle.id).agrees
+
+
+@pytest.mark.parametrize("shape", [in_with, nested, enqueues, waits_for_child, in_task, gathers])
+def test_resumed_job_survives_a_crash_at_every_call(shape):
+    handle = run(paid(shape))
+    down.clear()
+    handle.unfreeze()
+    drain(with_scheduled=True, interrupt=True)
+    assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
+
+
+@pytest.mark.parametrize("shape", [in_finally, nested, waits_for_child, in_task])
+def test_cancelling_the_frozen_job_runs_only_its_compensations(shape):
+    handle = run(paid(shape))
+    down.clear()
+    handle.cancel()
+    drain(with_scheduled=True)
+    assert done == ["start", "after", "refund"]
+    assert {one.state for one in cleanup_jobs()} == {"succeeded"}
+
+
+def test_only_the_parent_needs_the_option():
+    with override_belay(FREEZE_ON_ERROR=False):
+        child = deploy(in_with, "programs.child")
+        handle = run(paid(lambda ctx: ctx.call(child)), freeze_on_error=True)
+        assert (handle.state, repair(handle)) == ("paused", "succeeded")
+
+
+def test_without_the_option_the_job_fails():
+    with override_belay(FREEZE_ON_ERROR=False):
+        handle = run(paid(in_finally))
+    assert (handle.state, done) == ("failed", ["start", "after", "refund"])
+
+
+def test_call_keeps_its_idempotency_key():
+    @step
+    def pay_out():
+        keys.append(current_step().idempotency_key)
+        if down:
+            raise ConnectionError
+
+    def shape(ctx):
+        with lock():
+            pay_out()
+
+    keys = []
+    assert repair(run(paid(shape))) == "succeeded"
+    assert keys == [keys[0]] * 2
+
+
+def test_one_unfreeze_runs_all_failed_calls_again_and_passes_over_their_report():
+    async def shape(ctx):
+        errors = [one for one in await asyncio.gather(*map(aship, "abcde"), return_exceptions=True) if one]
+        if errors:
+            await ado("report")
+            raise errors[0]
+
+    down.update("abde")
+    handle = run(paid(shape))
+    assert (repair(handle), sorted(done)) == ("succeeded", sorted([*"abcde", "start", "report", "end"]))
+
+
+def test_failure_that_the_job_has_handled_is_not_run_again():
+    def shape(ctx):
+        try:
+            ship("courier")
+        except ConnectionError:
+            do("post")
+        in_with(ctx)
+
+    down.add("courier")
+    assert (repair(run(paid(shape))), done) == ("succeeded", ["start", "post", "after", "ship", "end"])
+
+
+def test_second_failure_stands_once_the_job_has_handled_it():
+    def falls_back(ctx):
+        try:
+            in_with(ctx)
+        except ConnectionError:
+            do("post")
+        ctx.wait_signal("go")
+
+    handle = run(paid(in_with))
+    deploy(paid(falls_back))
+    assert unfreeze(handle) == "awaiting"
+    down.clear()
+    assert (programs.finish(handle), done) == ("succeeded", ["start", "after", "post", "end"])
+
+
+def test_later_call_that_has_an_undo_is_not_replaced():
+    def function(ctx):
+        try:
+            ship()
+        finally:
+            charge() if down else do("pay otherwise")
+
+    handle = run(function)
+    down.clear()
+    handle.unfreeze()
+    with contextlib.suppress(StepMismatch):
+        drain(with_scheduled=True)
+    assert done == ["charge", "ship"]
+    assert "an earlier run called 'charge#2'" in programs.last_error(handle)
+
+
+@contextlib.contextmanager
+def guard():
+    try:
+        yield
+    except ConnectionError:
+        do("after")
+        raise
+
+
+def in_manager(ctx):
+    with guard():
+        ship()
+
+
+def names_step(ctx):
+    try:
+        ship()
+    except ConnectionError:
+        ctx.step("after", lambda: done.append("after"))
+        raise
+
+
+def replaces_error(ctx):
+    ctx.step("lock", lambda: None)
+    try:
+        try:
+            ship()
+        except ConnectionError:
+            do("after")
+            raise RuntimeError  # noqa: B904 - the error has only a context
+    finally:
+        ctx.step("unlock", lambda: None)
+
+
+def handles_child(ctx):
+    try:
+        ctx.call(deploy(lambda: ship(), "programs.child"))
+    except JobError:
+        ctx.call(later, "after")
+        raise
+
+
+async def handles_group(ctx):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(aship())
+    except* ConnectionError:
+        await ado("after")
+        raise
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("shape", [in_manager, names_step, replaces_error, handles_child, handles_group])
+def test_except_block_that_calls_a_step_decides(shape, is_child):
+    child = deploy(shape, "programs.middle")
+    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
+    assert (handle.state, done) == ("failed", ["start", "after", "refund"])
