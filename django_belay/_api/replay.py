@@ -13,10 +13,11 @@ from django_belay._api.control import get_latest
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
-from django_belay.db.instances import locate_instance
+from django_belay.db.instances import describe_instance, locate_instance
 from django_belay.engine.durable.replay import Replay, add_earlier_divergences, find_broken_compensation
 from django_belay.engine.durable.replay import replay as replay_job
 from django_belay.engine.execution.runner import Runner
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.services import Services
 from django_belay.records.compensations import list_compensations
 from django_belay.records.erasure import check_input_not_erased
@@ -56,6 +57,7 @@ def build_services() -> Services:
         clock=conf.clock(),
         registry=registry,
         options=conf.worker_options(),
+        hooks=Hooks(describe_instance=describe_instance),
     )
 
 
@@ -63,7 +65,13 @@ def replay_records(job: Job, records: Sequence[Step], services: Services) -> Rep
     """Like ``replay()``, for a job that has been read. Omit the divergences of its earlier runs."""
     check_input_not_erased(job.id, job.input)
     with _rolled_back():
-        return replay_job(job, services, Runner, records)
+        depths = {one: len(one.atomic_blocks) for one in connections.all()}
+
+        def is_in_block() -> bool:
+            return any(len(one.atomic_blocks) > depths.get(one, 0) for one in connections.all())
+
+        hooks = replace(services.hooks, is_replay_in_block=is_in_block)
+        return replay_job(job, replace(services, hooks=hooks), Runner, records)
 
 
 def check_compensations(job: Job, records: Sequence[Step], services: Services) -> str | None:

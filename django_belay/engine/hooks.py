@@ -67,6 +67,7 @@ class Hooks:
         describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
         connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
         can_write: Whether the storage can be written to now. Under ``drain()``, it may share the job's transaction.
+        is_replay_in_block: Whether the code that a read-only replay runs has opened a transaction in this thread.
     """
 
     before_job: Callable[[], None] | None = None
@@ -87,6 +88,7 @@ class Hooks:
     before_process: Callable[[socket.socket], None] = lambda _: None
     connections_need_reset: Callable[[], bool] | None = None
     can_write: Callable[[], bool] = lambda: True
+    is_replay_in_block: Callable[[], bool] = lambda: False
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
     watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
     is_sensitive: Callable[[Callable[..., Any], str], bool] = lambda *_: False

@@ -142,7 +142,8 @@ class EnqueueCall:
     def check_new(self, *, in_transaction: bool) -> None:
         """Report this call, which has no record, if an earlier run did something else here."""
         # A read-only replay has a transaction of its own, which explains nothing about earlier runs.
-        in_own_transaction = in_transaction and not self._attempt.steps.is_read_only
+        is_replay, hooks = self._attempt.steps.is_read_only, self._attempt.services.hooks
+        in_own_transaction = hooks.is_replay_in_block() if is_replay else in_transaction
         self._effects.check_new(self._description, in_transaction=in_own_transaction)
         # The same code repeats an enqueue after a rollback or a snooze, and may make another in a step or a handler.
         may_differ = in_own_transaction or self._effects.last_snooze or sys.exception()

@@ -8,6 +8,7 @@ from io import StringIO
 import pytest
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
+from django.db import transaction
 
 from django_belay import client, patched, step
 from django_belay.management import release_check
@@ -295,3 +296,14 @@ def test_unchanged_code_matches_wherever_the_job_is(function):
 def test_invalid_arguments(options, message):
     with pytest.raises(CommandError, match=message):
         call_command("belay_replay", *options)
+
+
+def test_enqueue_that_was_rolled_back_is_no_difference():
+    def function(ctx):
+        with transaction.atomic():
+            programs.later.enqueue("mail")
+            do("charge")
+            do("ship", flaky=True)
+
+    assert start(function, backoff=[3600]).refresh().state == "ready"
+    assert check()["agrees"]

@@ -266,3 +266,14 @@ def test_cleanup_of_a_job_that_was_retried_runs_nothing():
     handle.retry()
     release(MONEY, "new_money")
     assert check() == {MOVED: [handle.id]}
+
+
+def test_unchanged_job_that_passes_an_instance_to_on_abort_agrees():
+    release("@step\ndef disband(group: Group): pass")
+    pk = Group.objects.create(name="guests").pk
+
+    def function(ctx):
+        ctx.on_abort(money.disband, Group.objects.get(pk=pk))
+        ctx.wait_signal("go")
+
+    assert (start(function).refresh().state, check()) == ("awaiting", {})

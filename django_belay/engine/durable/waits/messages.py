@@ -174,7 +174,8 @@ def send_once(
     if found:
         return skip(key)
     transactions = watch() if watch else ()
-    effects.check_new(description, in_transaction=bool(transactions))
+    in_transaction = bool(transactions) or attempt.services.hooks.is_replay_in_block()
+    effects.check_new(description, in_transaction=in_transaction)
     if attempt.steps.is_read_only:
         return skip(key)
     try:
