@@ -282,6 +282,36 @@ def test_later_call_that_has_an_undo_is_not_replaced():
     assert "an earlier run called 'charge#2'" in programs.last_error(handle)
 
 
+@step
+def pay_out(amount: int):
+    done.append(f"pay {amount}" if current_step().idempotency_key else None)
+
+
+@step
+def settle(amount: int):
+    pay_out(amount)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("way", ["step", "nested step", "child"])
+def test_later_payment_is_not_repeated_with_other_arguments(way):
+    child = deploy(lambda amount: pay_out(amount), "programs.child")
+
+    def function(ctx):
+        try:
+            ship()
+        finally:
+            pay = {"step": pay_out, "nested step": settle}.get(way, lambda amount: ctx.call(child, amount))
+            pay(1 if "ship" not in done else 2)
+
+    handle = run(paid(function))
+    down.clear()
+    handle.unfreeze()
+    with contextlib.suppress(StepMismatch):
+        drain(with_scheduled=True)
+    assert (handle.refresh().state, [one for one in done if one.startswith("pay")]) == ("paused", ["pay 1"])
+
+
 @contextlib.contextmanager
 def guard():
     try:

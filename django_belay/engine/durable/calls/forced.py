@@ -3,8 +3,8 @@
 The calls of its exception handler keep their numbers, so that new calls get other names and idempotency keys. They are
 replayed only if a handler makes them again, so a second failure does not repeat a refund.
 
-The calls that followed an accident are passed over in the same way, but any equal call replays them. One that has an
-undo is never passed over, because the call that replaced it might pay again.
+The calls that followed an accident are passed over in the same way, but any equal call replays them. A child job, or a
+step that has an undo or read its key, is never passed over, because the call that replaced it might pay again.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def number_step(history: History, sequence: CallSequence, name: str, arguments: 
         if recorded is None or recorded.call not in history.bypassed:
             return False
         return recorded.call not in history.reusable or not (
-            is_same(number) or recorded.call in history.undoable
+            is_same(number) or recorded.call in history.irreplaceable
         )
 
     while is_passed_over(sequence.steps + 1):
@@ -63,4 +63,4 @@ def warn_if_skipped(history: History, job: Job, call: str) -> None:
 
 def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
     """Return whether a ``ctx.call()`` must take the next number, because a handler recorded this one."""
-    return spawn in history.bypassed and not (is_same and (sys.exception() or spawn in history.reusable))
+    return spawn in history.bypassed and spawn not in history.reusable and not (is_same and sys.exception())

@@ -517,6 +517,7 @@ class StepCall:
             self._calls.repeats.refuse_for(self._calls, unanswered, action, self._inner_header.parents)
         self._unused_record = None
         self._check_key()
+        self._header.has_read_key = self._inner_header.has_read_key = True
         if find_running_loop() is None:
             self._store_key()
         else:

@@ -140,9 +140,13 @@ class History:
                 self.unreached[header.position].discard(header.call)
 
     @cached_property
-    def undoable(self) -> set[str]:
-        """The ``@step`` calls for which earlier runs have declared an undo."""
-        return set(filter(None, map(find_undone_step, self._loaded)))
+    def irreplaceable(self) -> set[str]:
+        """The ``@step`` calls of earlier runs that have an undo or read their keys, and the steps around them."""
+        calls = set(filter(None, map(find_undone_step, self._loaded)))
+        for header in self.calls.values():
+            if header.has_read_key or header.call in calls:
+                calls.update((header.call, *header.parents))
+        return calls
 
     def _list_records(self, calls: Iterable[str]) -> set[str]:
         """Return the names of steps and spawns, and of the records that belong to them."""
