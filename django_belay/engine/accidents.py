@@ -65,6 +65,7 @@ Records = Mapping[str, Step]
 # The name of a ``ctx.step()`` call or of a task can contain data, so only that of a ``@step`` function is used.
 _STEP_FUNCTION = re.compile(r"(?:.*/)?([\w.]+)#[0-9]+")
 _CLASS_PATH = re.compile(r"[\w.<>]+")
+_NEEDS_REVIEW = "_belay_needs_review"
 _LEASE_EXPIRED = "lease_expired"
 
 
@@ -81,6 +82,11 @@ def is_decision(error: BaseException, options: JobOptions, child_ids: Container[
     # These are final whatever ``retry_on`` says, so it has decided nothing about them.
     own = [one for one in leaves if not (isinstance(one, PERMANENT_ERRORS) or is_call_failure(one))]
     return is_excluded_by_retry_on(error, own, options)
+
+
+def note_needs_review(error: BaseException) -> None:
+    """Note that an unfreeze won't run the work of this error again."""
+    vars(error)[_NEEDS_REVIEW] = True
 
 
 def has_ended_by_decision(child: JobError) -> bool:
@@ -125,6 +131,10 @@ def classify_failure(
     if not (may_undo and _is_enabled(services, definition, records or {})):
         return failure
     difference = _describe(failure.error, error, child_ids)
+    if error is not None and _NEEDS_REVIEW in vars(error):
+        difference += (
+            " Later calls may have acted on that failure, so unfreezing won't help: fork or cancel the job."
+        )
     return Frozen(error={**failure.error, DIFFERENCE: difference, ACCIDENT: True})
 
 

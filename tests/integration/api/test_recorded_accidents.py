@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from django_belay import client, current_step, step
-from django_belay.exceptions import JobError, StepMismatch
+from django_belay.exceptions import JobError
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import charge, down, refund, repair, run, ship, unfreeze
@@ -92,13 +92,6 @@ def enqueues(ctx):
         ctx.now()
 
 
-def calls_in_finally(ctx):
-    try:
-        ship()
-    finally:
-        ctx.call(later, "after")
-
-
 def waits_for_child(ctx):
     with lock():
         ctx.call(deploy(lambda: ship(), "programs.child"))
@@ -143,7 +136,7 @@ async def child_in_task(ctx):
 
 
 SHAPES = [
-    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, enqueues, calls_in_finally,
+    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, enqueues,
     waits_for_child, raises_result, in_pool, in_task, gathers, child_in_task,
 ]  # fmt: skip
 
@@ -266,50 +259,65 @@ def test_second_failure_stands_once_the_job_has_handled_it():
     assert (programs.finish(handle), done) == ("succeeded", ["start", "after", "post", "end"])
 
 
-def test_later_call_that_has_an_undo_is_not_replaced():
-    def function(ctx):
+@step
+def pay_out():
+    done.append("pay" if current_step().idempotency_key else None)
+
+
+@step
+def settle():
+    pay_out()
+
+
+def in_finally_of(call):
+    def shape(ctx):
         try:
             ship()
         finally:
-            charge() if down else do("pay otherwise")
+            call(ctx) if down else None
 
-    handle = run(function)
-    down.clear()
-    handle.unfreeze()
-    with contextlib.suppress(StepMismatch):
-        drain(with_scheduled=True)
-    assert done == ["charge", "ship"]
-    assert "an earlier run called 'charge#2'" in programs.last_error(handle)
+    return shape
 
 
-@step
-def pay_out(amount: int):
-    done.append(f"pay {amount}" if current_step().idempotency_key else None)
+def collects_errors(ctx):
+    errors = []
+    for what in ("ship", "ship", "post"):
+        try:
+            ship(what)
+            do(f"mail {what}")
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
-@step
-def settle(amount: int):
-    pay_out(amount)
+UNSAFE = {
+    "undo": in_finally_of(lambda ctx: charge()),
+    "key": in_finally_of(lambda ctx: pay_out()),
+    "nested key": in_finally_of(lambda ctx: settle()),
+    "child": in_finally_of(lambda ctx: ctx.call(later, "after")),
+    "loop": collects_errors,
+}
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("way", ["step", "nested step", "child"])
-def test_later_payment_is_not_repeated_with_other_arguments(way):
-    child = deploy(lambda amount: pay_out(amount), "programs.child")
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("name", UNSAFE)
+def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_child):
+    child = deploy(UNSAFE[name], "programs.middle")
+    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else UNSAFE[name]))
+    before = list(done)
+    assert is_child or "fork or cancel" in handle.job.errors[-1]["difference"]
+    state = "awaiting" if is_child and name == "undo" else "paused"  # A child with an undo is frozen itself.
+    assert (repair(handle), done, "refund" in done) == (state, before, False)
 
-    def function(ctx):
-        try:
-            ship()
-        finally:
-            pay = {"step": pay_out, "nested step": settle}.get(way, lambda amount: ctx.call(child, amount))
-            pay(1 if "ship" not in done else 2)
 
-    handle = run(paid(function))
+def test_fork_finishes_a_job_that_unfreezing_does_not():
+    handle = run(paid(UNSAFE["key"]))
     down.clear()
-    handle.unfreeze()
-    with contextlib.suppress(StepMismatch):
-        drain(with_scheduled=True)
-    assert (handle.refresh().state, [one for one in done if one.startswith("pay")]) == ("paused", ["pay 1"])
+    fork = handle.fork("ship#2", replace=True)
+    drain(with_scheduled=True)
+    assert (fork.refresh().state, done) == ("succeeded", ["start", "pay", "ship", "end"])
 
 
 @contextlib.contextmanager

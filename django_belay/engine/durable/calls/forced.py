@@ -3,8 +3,7 @@
 The calls of its exception handler keep their numbers, so that new calls get other names and idempotency keys. They are
 replayed only if a handler makes them again, so a second failure does not repeat a refund.
 
-The calls that followed an accident are passed over in the same way, but any equal call replays them. A child job, or a
-step that has an undo or read its key, is never passed over, because the call that replaced it might pay again.
+The calls that followed an accident are passed over in the same way, but any equal call replays them.
 """
 
 from __future__ import annotations
@@ -36,9 +35,7 @@ def number_step(history: History, sequence: CallSequence, name: str, arguments: 
         recorded = history.calls.get(f"{sequence.path}#{number}")
         if recorded is None or recorded.call not in history.bypassed:
             return False
-        return recorded.call not in history.reusable or not (
-            is_same(number) or recorded.call in history.irreplaceable
-        )
+        return recorded.call not in history.reusable or not is_same(number)
 
     while is_passed_over(sequence.steps + 1):
         sequence.steps += 1

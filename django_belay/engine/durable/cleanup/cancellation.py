@@ -105,7 +105,7 @@ class Cleanup:
         tasks: The tasks that have to unwind before the run ends.
         refused: The markers to record, because the job suspended inside a block with durable cleanup.
         options: Those of the job's definition.
-        has_passed_over: Whether this run has recorded an accident as ``FORCED``. See ``resuming``.
+        has_accident: Whether the run ends with an accident that must not be recorded as ``UNDONE``. See ``resuming``.
     """
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
@@ -114,7 +114,7 @@ class Cleanup:
         self._steps = steps
         self.job = run.job
         self.options = run.definition.options
-        self.has_passed_over = False
+        self.has_accident = False
         has_cleanup_kind = run.job.kind.startswith(CLEANUP)
         self.is_cleanup_job = has_cleanup_kind and not is_compensating(run.job)
         # Each cancellation of a job is numbered by the entry that it adds to the job's errors.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dis import opmap
+from itertools import dropwhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
@@ -16,10 +17,10 @@ from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final, list_leaves
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, ChildrenFailed, Fail
-from django_belay.records.compensations import DECLARED, has_work_to_undo
+from django_belay.records.compensations import DECLARED, find_undone_step, has_work_to_undo
 from django_belay.records.handled_error import RETRY_HINT, HandledError
 from django_belay.records.reserved import CHILD_FAILURES, FAILED, SPAWN
-from django_belay.records.step_history import read_header, read_value
+from django_belay.records.step_history import Header, read_header, read_value
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -123,7 +124,7 @@ def find_sources(calls: Calls, error: BaseException, known: Sequence[BaseExcepti
 
 def describe(calls: Calls, error: BaseException) -> HandledError:
     """Describe the handler of an error for which ``forbids_retry()`` is true."""
-    if is_resumable(calls, error):
+    if is_resumable(calls, error) and not needs_review(calls, error):
         names = _list_calls(calls, error) if calls.is_recorded(error) else []
         return HandledError(calls=names[:_MAX_CALLS], reopened=list_failure_records(calls, error))
     if not calls.is_recorded(error):
@@ -156,6 +157,31 @@ def is_resumable(calls: Calls, error: BaseException) -> bool:
     if calls.handled and find_sources(calls, error, calls.handled.decided):
         return False
     return cleanup.job.parent_id is not None or is_frozen_by_accident(calls)
+
+
+def needs_review(calls: Calls, error: BaseException) -> bool:
+    """Return whether the calls that followed an accident make it unsafe to run the failed work again.
+
+    A child job, or a step that has an undo or read its key, may have paid or refunded because of the failure. And if
+    calls have failed one after another, those between them would change their positions.
+    """
+    history = calls.history
+    failures = set(list_failure_records(calls, error))
+    later = set(dropwhile(lambda name: name not in failures, list(history.steps)))
+    for call in _list_calls(calls, error) if calls.is_recorded(error) else ():
+        later.update([call], history.nested_in(call))
+    undoable = set(map(find_undone_step, list(history.steps)))
+    failed: dict[str, int] = {}  # The first call of each sequence's failed batch.
+    for name in later & history.steps.keys():
+        header = read_header(history.steps[name]) or Header()
+        if name.startswith(SPAWN) or (header.call == name and (header.has_read_key or name in undoable)):
+            return True
+        if name.startswith(FAILED) and header.position:
+            path, _, number = header.position.rpartition("#")
+            batch = header.batch or int(number)
+            if failed.setdefault(path, batch) != batch:
+                return True
+    return False
 
 
 def is_frozen_by_accident(calls: Calls) -> bool:
@@ -212,7 +238,7 @@ def _has_moved_on(calls: Calls, names: Sequence[str]) -> bool:
 
 def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
     """Return whether the job fails for good with an error that it has moved past, or while handling one."""
-    if calls.cleanup.has_passed_over:
+    if calls.cleanup.has_accident:
         return False
     if calls.is_recorded(error):
         return True

@@ -3,12 +3,15 @@
 A replay would raise such an error again, or stop at ``UNDONE``. A job that is about to be frozen therefore writes the
 ``FORCED`` marker of a forced retry instead. It names the failures that no longer count, so their calls run again with
 the same names and keys. A child job that fails writes the same value as ``UNDONE``, and its parent forces the retry.
+
+If that would be unsafe, the job writes neither. It is frozen, and each later run raises the error again.
 """
 
 from __future__ import annotations
 
 from dataclasses import asdict
 
+from django_belay.engine.accidents import note_needs_review
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.mismatches import find_difference
@@ -30,10 +33,14 @@ def pass_over(calls: Calls, run: Run, error: BaseException) -> bool:
     is_recorded, failures = calls.is_recorded(error), handlers.list_failure_records(calls, error)
     if not ((is_recorded or failures) and handlers.is_resumable(calls, error)):
         return False
+    if handlers.needs_review(calls, error):
+        note_needs_review(error)
+        calls.cleanup.has_accident = True
+        return False
     is_old = bool(failures) and unfreezing.list_earlier(calls.steps.names()).issuperset(failures)
     if is_old or (is_final(error, run.job, run.definition.options) and handlers.is_frozen_by_accident(calls)):
         handled = handlers.describe(calls, error)
         number = sum(name.startswith(FORCED) for name in calls.steps.names()) + 1
         calls.cleanup.mark(f"{FORCED}accident:{number}", asdict(handled))
-        calls.cleanup.has_passed_over = True
+        calls.cleanup.has_accident = True
     return is_old

@@ -11,7 +11,7 @@ from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history.gaps import Gaps
 from django_belay.engine.durable.history.reopened import Reopened
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.compensations import DECLARED, ENDED, find_undone_step
+from django_belay.records.compensations import DECLARED, ENDED
 from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
@@ -138,15 +138,6 @@ class History:
             header = read_header(self.steps[name])
             if header and header.call:
                 self.unreached[header.position].discard(header.call)
-
-    @cached_property
-    def irreplaceable(self) -> set[str]:
-        """The ``@step`` calls of earlier runs that have an undo or read their keys, and the steps around them."""
-        calls = set(filter(None, map(find_undone_step, self._loaded)))
-        for header in self.calls.values():
-            if header.has_read_key or header.call in calls:
-                calls.update((header.call, *header.parents))
-        return calls
 
     def _list_records(self, calls: Iterable[str]) -> set[str]:
         """Return the names of steps and spawns, and of the records that belong to them."""
