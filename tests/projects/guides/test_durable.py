@@ -345,6 +345,30 @@ def test_forks(guide):
         def research():
             transcribe()
             return summarize()
+
+        @step
+        def release():
+            note("release")
+
+        @step(undo=release)
+        def hold():
+            note("hold")
+
+        @step(undo=release)
+        def charge():
+            note("charge")
+
+        @step(max_attempts=1)
+        def pay_host():
+            Path("repaired").read_text()
+            note("pay host")
+
+        @job(give_up_on=FileNotFoundError)
+        def stay(ctx):
+            hold()
+            charge()
+            ctx.withdraw_undo(charge)
+            pay_host()
     """
     guide.open("forks.md", jobs=RESEARCH_STEPS + dedent(jobs))
     guide.execute("handle = research.enqueue()")
@@ -361,6 +385,14 @@ def test_forks(guide):
         assert guide(f"{fork}.job.budget_usd_micros") == 5_000_000
     assert get_result(guide) == "bad"
     assert guide.notes() == ["transcribe"]
+
+    guide.execute("handle = stay.enqueue()")
+    guide.until(lambda: "release" in guide.notes())
+    guide.job_id = guide("handle.id")
+    guide.project.write("repaired")
+    (fork_id,) = re.findall(r"as job (\d+)", guide.run_next())
+    get_result(guide, f"get_job({fork_id})")
+    assert guide.notes()[1:] == ["hold", "charge", "release", "pay host"]
 
 
 def test_signals(guide):

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
+from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
@@ -194,7 +195,8 @@ class StepCall:
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
         self._has_lost_key = self._is_in_function = self._owes_key_record = False
-        self._runner: object = None  # The task or thread that runs the call.
+        # The task or thread that runs the call. A task keeps its exception, and so the frames that hold this call.
+        self._get_runner: Callable[[], object] = lambda: None
         # The name of the key record that was stored before this attempt, until the attempt asks for its key.
         self._unused_record: str | None = None
         self._attempt_started_s = 0.0
@@ -233,7 +235,7 @@ class StepCall:
         return self._calls.keys.choose(self._name, self._outer.path, self._digest)
 
     def run(self, function: Callable[[], Any]) -> Any:
-        self._outer.batch, self._runner = 0, get_caller()
+        self._outer.batch, self._get_runner = 0, ref(get_caller())
         # Naming the call may have ended a replay, during which no markers are written.
         with self._calls.durable(has_markers=not self._history.loaded):
             if self._is_recorded():
@@ -307,7 +309,7 @@ class StepCall:
         return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        self._outer.batch, self._runner = 0, get_caller()
+        self._outer.batch, self._get_runner = 0, ref(get_caller())
         coordinator = self._attempt.coordinator
         if self._calls.caught:
             async with coordinator.in_order():
@@ -406,8 +408,8 @@ class StepCall:
         calls = self._calls
         if not (self._history.loaded and self._steps.divergences.freezes_on_error):
             return None
-        unanswered = calls.repeats.find_unanswered(calls, self._outer, self._runner)
-        return unanswered or calls.repeats.find_child(calls, self._outer, self._runner)
+        unanswered = calls.repeats.find_unanswered(calls, self._outer, self._get_runner())
+        return unanswered or calls.repeats.find_child(calls, self._outer, self._get_runner())
 
     def _note_refusal(self) -> None:
         """Keep an attempt that was stopped before its work from being undone."""
@@ -794,7 +796,7 @@ class StepCall:
                     raise _BackOff(until)
             if self._history.loaded and not self._has_started_before():
                 action = f"called step {self._name!r}"
-                self._calls.repeats.check_guards(self._calls, action, self._outer, self._runner)
+                self._calls.repeats.check_guards(self._calls, action, self._outer, self._get_runner())
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
             services = self._services
