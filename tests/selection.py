@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -116,6 +117,7 @@ def read_conformance() -> list[dict[str, Any]]:
     return [*contracts["wire"], *contracts["store-v2"]]
 
 
+@cache
 def list_required_tests() -> set[str]:
     """Return the IDs of the tests and cases that must run without ``--full``."""
     conformance = (test for entry in read_conformance() for test in entry["tests"])
@@ -152,7 +154,8 @@ def runs_without_full(item: pytest.Function, backend: str) -> bool:
     if item.nodeid.startswith(ON_BOTH_BACKENDS):
         return True
     if item.nodeid.startswith(API) and not needs_postgres(item):
-        return backend == "journal"
+        is_required = not list_required_tests().isdisjoint((item.nodeid, item.nodeid.partition("[")[0]))
+        return backend == "journal" or is_required
     return backend == "postgres"
 
 
