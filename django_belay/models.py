@@ -129,7 +129,8 @@ def unfrozen_condition(*, is_running: bool = False) -> models.Q:
 
     A freeze gives its attempt back, so the job's next attempt has the number of that error.
     """
-    number = Cast(models.F("attempt") + (0 if is_running else 1), models.TextField())
+    attempt = Cast("attempt", models.BigIntegerField())  # Adding to the column's type can overflow.
+    number = Cast(attempt + (0 if is_running else 1), models.TextField())
     return models.Q(Exact(LastError("errors", part="attempt"), number))
 
 

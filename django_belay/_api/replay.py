@@ -10,6 +10,7 @@ from django.db import connections, transaction
 
 from django_belay import conf
 from django_belay._api.control import get_latest
+from django_belay._compat.django import count_blocks
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
@@ -65,10 +66,10 @@ def replay_records(job: Job, records: Sequence[Step], services: Services) -> Rep
     """Like ``replay()``, for a job that has been read. Omit the divergences of its earlier runs."""
     check_input_not_erased(job.id, job.input)
     with _rolled_back():
-        depths = {one: len(one.atomic_blocks) for one in connections.all()}
+        depths = {one: count_blocks(one) for one in connections.all()}
 
         def is_in_block() -> bool:
-            return any(len(one.atomic_blocks) > depths.get(one, 0) for one in connections.all())
+            return any(count_blocks(one) > depths.get(one, 0) for one in connections.all())
 
         hooks = replace(services.hooks, is_replay_in_block=is_in_block)
         return replay_job(job, replace(services, hooks=hooks), Runner, records)

@@ -66,6 +66,11 @@ def is_test_block(connection: Any, index: int) -> bool:
     return bool(connection.atomic_blocks and connection.atomic_blocks[index]._from_testcase)
 
 
+def count_blocks(connection: Any) -> int:
+    """Return the number of open atomic blocks."""
+    return len(connection.atomic_blocks)
+
+
 def list_test_blocks(connection: Any) -> list[tuple[object, str | None]]:
     """Return the blocks of a ``TestCase`` with their savepoints, including those that a job does not see."""
     blocks = zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False)
