@@ -240,7 +240,7 @@ PROTECTIONS: Final = (
     Protection(
         "accident model: old code stops at an unread guard",
         "engine/durable/calls/step_call.py",
-        "self._calls.repeats.check_guards(self._calls, action, self._outer, self._runner)",
+        "self._calls.repeats.check_guards(self._calls, action, self._outer, self._get_runner())",
         "pass",
         "tests/integration/api/test_recovery_model.py::test_only_a_decision_undoes_work[107]",
     ),
@@ -268,7 +268,7 @@ PROTECTIONS: Final = (
     Protection(
         "paid twice: old code stops at an unread guard",
         "engine/durable/calls/step_call.py",
-        "self._calls.repeats.check_guards(self._calls, action, self._outer, self._runner)",
+        "self._calls.repeats.check_guards(self._calls, action, self._outer, self._get_runner())",
         "pass",
         "tests/integration/api/test_repeated_work.py::TestGuards::test_old_code_freezes_before_it_pays_again[pay-call]",
     ),
