@@ -149,7 +149,7 @@ class EnqueueCall:
         may_differ = in_own_transaction or self._effects.last_snooze or sys.exception()
         calls = self._attempt.calls
         if calls.history.loaded and is_outside_steps() and not may_differ:
-            calls.repeats.check_job(calls, self._description, is_child=False)
+            calls.refusals.check_job(calls, self._description, is_child=False)
 
     def find_key_prefix(
         self, make_prefix: Callable[[str], str], find_job: Callable[[str], object]

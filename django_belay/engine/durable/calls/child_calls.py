@@ -83,7 +83,7 @@ class ChildCall:
                 description = f"a call of {self._job.definition.kind}"
                 path_checks.check_new_call(calls, description)
                 if calls.history.loaded:
-                    calls.repeats.check_job(calls, description)
+                    calls.refusals.check_job(calls, description)
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 value |= earlier.note_settled(calls, attempt.run.job)
                 record = attempt.steps.record_step(

@@ -62,7 +62,7 @@ class ChildJobs:
             step_name = names.spawn_step(name)
             kind = resolve_child(job, self._services.registry)[0]
             if input_list and self._is_new(name):
-                self._calls.repeats.check_job(self._calls, f"a spawn of {kind}")
+                self._calls.refusals.check_job(self._calls, f"a spawn of {kind}")
             self._calls.link(step_name)
             handlers.note_call(self._calls, step_name, is_named=True)
             identities = self._identify(job, input_list)

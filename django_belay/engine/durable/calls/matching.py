@@ -34,7 +34,7 @@ from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.keys import Keys
-from django_belay.engine.durable.calls.repeats import Refused, Repeats
+from django_belay.engine.durable.calls.refusals import Refusals, Refused
 from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
@@ -165,7 +165,7 @@ class Calls:
         self.receiving: set[MessageWait] = set()
         self.step_positions: StepPositions | None = None
         self._keys: Keys | None = None
-        self._repeats: Repeats | None = None
+        self._refusals: Refusals | None = None
 
     @property
     def history(self) -> History:
@@ -179,16 +179,16 @@ class Calls:
             return self._keys
 
     @property
-    def repeats(self) -> Repeats:
+    def refusals(self) -> Refusals:
         with self.numbering_lock:
-            if self._repeats is None:
+            if self._refusals is None:
                 checks_guards = self._services.options.strict_replay == "freeze"
-                self._repeats = Repeats(self._run, self, checks_guards=checks_guards)
-            return self._repeats
+                self._refusals = Refusals(self._run, self, checks_guards=checks_guards)
+            return self._refusals
 
     def check_refused(self, step: str | None = None) -> None:
         """Keep a step, by default the caller's or else the job, from going on after it has caught a refusal."""
-        refused = self._repeats.refused if self._repeats else ()
+        refused = self._refusals.refused if self._refusals else ()
         if refused and (step or ("", *self.sequence.parents)[-1]) in refused:
             raise Refused
 

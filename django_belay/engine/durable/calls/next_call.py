@@ -117,7 +117,7 @@ def _iter_steps(
 
 def _iter_jobs(attempt: Attempt, sequence: CallSequence, kinds: Collection[str]) -> Iterator[_Candidate]:
     calls = attempt.calls
-    child = next(calls.repeats.children.iter_ahead(calls, sequence), None)
+    child = next(calls.refusals.children.iter_ahead(calls, sequence), None)
     if child:
         yield _Candidate(child.order, partial(_is_child_of_kind, attempt, child, kinds))
     enqueue = attempt.effects.find_next_enqueue(sequence)

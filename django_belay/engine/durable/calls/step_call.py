@@ -17,14 +17,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
 from weakref import ref
 
-from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
@@ -39,7 +37,8 @@ from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.new_instances import LOST, find_new_instances, select_instances
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import forced, keys, path_checks, step_retries
-from django_belay.engine.durable.calls.repeats import Refused
+from django_belay.engine.durable.calls.call_key import CallKey
+from django_belay.engine.durable.calls.refusals import Refused
 from django_belay.engine.durable.calls.sequences import (
     CallSequence,
     RunningStep,
@@ -73,11 +72,9 @@ from django_belay.exceptions import (
     Snooze,
     StepMismatch,
     StepTooLarge,
-    Unavailable,
 )
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
-from django_belay.records.call_keys import KeyRecord
 from django_belay.records.compensations import is_work
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import FAILED, RETRY, STARTED
@@ -169,10 +166,7 @@ class StepCall:
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
             batch, outer.batch = outer.batch, outer.batch or number
-            self._arguments = arguments
-            self._occurrence = outer.count((definition.name, frozenset(arguments.items())))
-        if history.loaded and calls.keys.has_unfinished:
-            calls.keys.note_call(name, outer, self._digest)
+            occurrence = outer.count((definition.name, frozenset(arguments.items())))
         holders = objects
         if definition.ignored:
             holders = objects | select_instances(attempt, map(values.get, sorted(definition.ignored)))
@@ -186,6 +180,9 @@ class StepCall:
             parents=(*outer.parents, name), call=name, position=position, arguments=arguments, hashes=hashes
         )
         self._header.batch = self._inner_header.batch = batch
+        self._key = CallKey(attempt, definition, outer, (self._header, self._inner_header), occurrence)
+        if history.loaded and calls.keys.has_unfinished:
+            calls.keys.note_call(name, outer, self._key.digest)
         forced.warn_if_skipped(history, calls.cleanup.job, name)
         handlers.note_call(calls, name)
         if definition.undo:
@@ -194,11 +191,6 @@ class StepCall:
         while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
             self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = self._owes_queue_units = False
-        self._has_lost_key = self._is_in_function = self._owes_key_record = False
-        # The task or thread that runs the call. A task keeps its exception, and so the frames that hold this call.
-        self._get_runner: Callable[[], object] = lambda: None
-        # The name of the key record that was stored before this attempt, until the attempt asks for its key.
-        self._unused_record: str | None = None
         self._attempt_started_s = 0.0
         self._first_declaration: Step | None = None
         self._throttle = limit and Throttle(
@@ -226,16 +218,13 @@ class StepCall:
     def _policy(self) -> step_retries.RetryPolicy:
         return step_retries.RetryPolicy(self._attempt, self._definition.retries, self._definition.given)
 
-    @cached_property
-    def _digest(self) -> str:
-        return fingerprint([self._attempt.job.id, self._definition.name, self._arguments, self._occurrence])
-
-    @cached_property
-    def _key_record(self) -> KeyRecord:
-        return self._calls.keys.choose(self._name, self._outer.path, self._digest)
+    def _start(self) -> None:
+        self._outer.batch = 0
+        # A task keeps its exception, and so the frames that hold this call. A strong reference would be a cycle.
+        self._key.get_runner = ref(get_caller())
 
     def run(self, function: Callable[[], Any]) -> Any:
-        self._outer.batch, self._get_runner = 0, ref(get_caller())
+        self._start()
         # Naming the call may have ended a replay, during which no markers are written.
         with self._calls.durable(has_markers=not self._history.loaded):
             if self._is_recorded():
@@ -268,10 +257,10 @@ class StepCall:
         def body() -> Any:
             started_at, value = self._services.clock.now(), None
             try:
-                self._is_in_function = True
+                self._key.is_in_function = True
                 value = function()
             finally:
-                self._is_in_function = False
+                self._key.is_in_function = False
                 self._note_effects(value)
             self._note_return(started_at)
             sequence.unawaited.check()
@@ -289,13 +278,13 @@ class StepCall:
                 if self._definition.undo:
                     self._declare_undo()
                 if keys.asks_on_loop.get(self._definition.identifier):
-                    self._store_key_in_advance()
+                    self._key.store_in_advance()
                 return self._decode(self._steps.perform(self._spec, body))
         except Refused:
             self._note_refusal()
             raise
         except Exception as error:
-            self._settle_key()
+            self._key.settle()
             self._retry(error)
             raise
         finally:
@@ -309,7 +298,7 @@ class StepCall:
         return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        self._outer.batch, self._get_runner = 0, ref(get_caller())
+        self._start()
         coordinator = self._attempt.coordinator
         if self._calls.caught:
             async with coordinator.in_order():
@@ -348,10 +337,10 @@ class StepCall:
         async def body() -> Any:
             started_at, value = self._services.clock.now(), None
             try:
-                self._is_in_function = True
+                self._key.is_in_function = True
                 value = await function()
             finally:
-                self._is_in_function = False
+                self._key.is_in_function = False
                 self._note_effects(value)
             self._note_return(started_at)
             sequence.unawaited.check()
@@ -369,8 +358,8 @@ class StepCall:
                     await self._throttle.wait_async()
                 if self._definition.undo:
                     await call(self._declare_undo)
-                if keys.asks_on_loop.get(self._definition.identifier, True) and self._must_store_key():
-                    await call(self._store_key_in_advance)
+                if keys.asks_on_loop.get(self._definition.identifier, True) and self._key.must_store():
+                    await call(self._key.store_in_advance)
                 value = await self._attempt.perform_async(self._spec, body)
                 keys.asks_on_loop.setdefault(self._definition.identifier, False)
                 return self._decode(value)
@@ -378,8 +367,8 @@ class StepCall:
             await call(self._note_refusal)
             raise
         except (Exception, asyncio.CancelledError) as error:
-            if self._unused_record or self._owes_key_record:
-                await call(self._settle_key)
+            if self._key.is_unsettled:
+                await call(self._key.settle)
             if isinstance(error, Exception):
                 await call(partial(self._retry, error))
             raise
@@ -388,35 +377,20 @@ class StepCall:
 
     def _declare_undo(self) -> None:
         # Without a digest, the record does not entitle the call to its key in the next run.
-        record = self._key_record._replace(digest="") if self._find_unanswered() else self._key_record
+        key = self._key
+        record = key.record._replace(digest="") if key.find_unanswered() else key.record
         self._first_declaration = undo.declare(
             self._attempt, self._definition, self._header, self._values, record
         )
         if record.digest:
-            self._store_key()  # Unless the declaration has it.
-
-    def _find_unanswered(self) -> str | None:
-        """Return the earlier run's call that keeps this one from getting a key, if any."""
-        if not (self._history.loaded and self._steps.divergences.freezes_on_error):
-            return None
-        keys, record = self._calls.keys, self._key_record
-        # If the key is stored, an earlier attempt in this run has got it.
-        return self._find_replaced() if keys.is_new(record) and not keys.is_stored(record) else None
-
-    def _find_replaced(self) -> str | None:
-        """Return the earlier run's call that this one may have replaced, if any."""
-        calls = self._calls
-        if not (self._history.loaded and self._steps.divergences.freezes_on_error):
-            return None
-        unanswered = calls.repeats.find_unanswered(calls, self._outer, self._get_runner())
-        return unanswered or calls.repeats.find_child(calls, self._outer, self._get_runner())
+            key.store()  # Unless the declaration has it.
 
     def _note_refusal(self) -> None:
         """Keep an attempt that was stopped before its work from being undone."""
-        self._settle_key()
+        self._key.settle()
         declaration, self._first_declaration = self._first_declaration, None
         has_work = any(map(is_work, self._history.nested_in(self._name)))
-        if declaration and not has_work and self._name in self._calls.repeats.refused:
+        if declaration and not has_work and self._name in self._calls.refusals.refused:
             undo.note_no_effect(self._attempt, self._header, declaration)
 
     def _may_wait_in_place(self, until: datetime) -> bool:
@@ -492,7 +466,7 @@ class StepCall:
         step = RunningStep(
             self._name,
             self._attempt_number,
-            self._get_key,
+            self._key.get,
             self._nested_errors,
             self._definition.retries,
         )
@@ -500,80 +474,6 @@ class StepCall:
         return CallSequence(
             outer=self._outer, path=self._name, parents=header.parents, step=step, header=header
         )
-
-    def _get_key(self) -> str:
-        """Return the call's idempotency key, once a later run is sure to find it.
-
-        A test may keep a ``StepInfo`` and read it after the run. The call can no longer use the key then.
-        """
-        if not self._run.has_ended:
-            self._record_key()
-        elif self._is_in_function and not self._calls.keys.is_stored(self._key_record):
-            raise LeaseLost  # The function has outlived its run, as after a timeout that it ignored.
-        return keys.format_key(self._attempt.job, self._key_record.key_name)
-
-    def _record_key(self) -> None:
-        unanswered = self._is_in_function and self._find_unanswered()
-        if unanswered:
-            action = f"asked for the idempotency key of step {self._name!r}"
-            self._calls.repeats.refuse_for(self._calls, unanswered, action, self._inner_header.parents)
-        self._unused_record = None
-        self._check_key()
-        self._header.has_read_key = self._inner_header.has_read_key = True
-        if find_running_loop() is None:
-            self._store_key()
-        else:
-            keys.asks_on_loop[self._definition.identifier] = True
-            # A step that was not expected to ask blocks the loop here. Its later calls in this process don't.
-            if self._must_store_key():
-                keys.call_off_loop(self._store_key, self._services.hooks)
-
-    def _check_key(self) -> None:
-        """Report a call that has moved and lost its key. If mismatches freeze jobs, withhold the new key."""
-        former = self._calls.keys.find_lost(self._key_record)
-        if former is None:
-            return
-        problem = (
-            f"Step {self._name!r} has the arguments that {former!r} had in an earlier run, but not its "
-            f"idempotency key, because {former!r} has since used that key with other arguments."
-        )
-        guard = "Guard a new call of the same step with patched()."
-        if self._steps.divergences.freezes or self._steps.divergences.freezes_on_error:
-            self._has_lost_key = True
-            error = StepMismatch(
-                f"{problem} Check with the service which of the two calls had its effect, and make up for a "
-                f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
-                f"cancel it, which runs its compensations. {guard}"
-            )
-            if self._steps.divergences.freezes_on_error:
-                self._calls.repeats.stop(self._calls, error, problem, self._inner_header.parents)
-            raise self._calls.request_stop(self._calls.mismatch(error, problem))
-        self._steps.divergences.warn(problem, f"Check whether each had its effect once. {guard}")
-
-    def _must_store_key(self) -> bool:
-        is_running = self._run.is_active and not self._has_returned
-        return is_running and not self._calls.keys.is_stored(self._key_record)
-
-    def _store_key(self) -> str | None:
-        if not self._must_store_key():
-            return None
-        with self._run.uninterrupted():
-            self._owes_key_record = not self._services.hooks.can_write()
-            if self._owes_key_record:
-                return None
-            return self._calls.keys.store(self._key_record, self._outer.parents)
-
-    def _store_key_in_advance(self) -> None:
-        self._unused_record = None if self._find_unanswered() else self._store_key()
-
-    def _settle_key(self) -> None:
-        """After a failed attempt, make the key's record count if and only if the key was read."""
-        if self._owes_key_record:
-            self._store_key()
-        name, self._unused_record = self._unused_record, None
-        if name and self._run.is_active:
-            with suppress(LeaseLost, Unavailable), self._run.uninterrupted():  # Keep the step's own error.
-                self._calls.keys.mark_unused(self._key_record, name, self._outer.parents)
 
     def _check_history(self) -> None:
         """Stop the job if an earlier run made another call at this position, and report lesser differences."""
@@ -630,11 +530,11 @@ class StepCall:
         return self._history.steps.keys().isdisjoint(records) and self._policy.has_default_attempts
 
     def _note_return(self, started_at: datetime) -> None:
-        if self._has_lost_key:  # The function has caught the mismatch, so its result must not be recorded.
+        if self._key.is_lost:  # The function has caught the mismatch, so its result must not be recorded.
             self._calls.check_stop()
         self._calls.check_refused(self._name)
         path_checks.check_abandoned(self._calls, self._name)
-        self._has_returned = True
+        self._has_returned = self._key.has_returned = True
         duration = self._services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
@@ -796,7 +696,7 @@ class StepCall:
                     raise _BackOff(until)
             if self._history.loaded and not self._has_started_before():
                 action = f"called step {self._name!r}"
-                self._calls.repeats.check_guards(self._calls, action, self._outer, self._get_runner())
+                self._calls.refusals.check_guards(self._calls, action, self._outer, self._key.get_runner())
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
             services = self._services
@@ -850,10 +750,8 @@ class StepCall:
         handlers.check_retry(self._calls, error)
         if self._calls.is_recorded(error):
             return
-        if self._definition.undo and (earlier := self._find_unanswered()):
-            # Only the refusal of a first attempt keeps the step from being undone.
-            action = f"needed another attempt of step {self._name!r}"
-            self._calls.repeats.refuse_for(self._calls, earlier, action, self._inner_header.parents)
+        if self._definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
+            self._key.refuse_if_withheld(f"needed another attempt of step {self._name!r}")
         now = services.clock.now()
         delay = delay_after(error, backoff, job, now=now, zero_delays=zero_delays)
         until = now + delay
@@ -863,9 +761,8 @@ class StepCall:
             if not services.skips_backoffs and has_zero_delay(error, job, now=now):
                 value[ZERO_DELAYS] = zero_delays + 1
             header = self._inner_header
-            if (
-                self._find_replaced()
-            ):  # The next attempt may be refused, so this one must not hold the position.
+            # The next attempt may be refused, so this one must not hold the position.
+            if self._key.find_replaced():
                 header = replace(header, position="", arguments=None)
             self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", header.wrap(value))
         worker_log.warning(

@@ -38,7 +38,7 @@ class Refused(Interrupt):
     """
 
 
-class Repeats:
+class Refusals:
     """The checks of one resumed run.
 
     Attributes:
