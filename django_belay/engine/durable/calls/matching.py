@@ -532,7 +532,7 @@ class Calls:
             path, caller = sequence.path, find_sequence(self.sequence)
             is_new = path not in self.history.steps and not self.steps.has_run_before(path)
             if is_new and self.history.loaded and is_caller(caller):
-                self.repeats.check_guards(self, f"called step {path!r}", caller, caller.owner, is_named=True)
+                self.refusals.check_guards(self, f"called step {path!r}", caller, caller.owner, is_named=True)
             self.link(path)
             if path in self.history.steps and not caller.is_task and is_caller(caller):
                 infer_nesting(self.history, path)
