@@ -13,7 +13,7 @@ from django.db.models import F, Q
 from django.db.models.lookups import Exact
 
 from django_belay import bulk, client, conf
-from django_belay._api.timezones import to_aware, to_project_time
+from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
@@ -123,11 +123,12 @@ def group_failures(
     # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
     jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
     newest = (jobs.failed() if include_dismissed else jobs.unresolved()).order_by("-finished_at")
-    finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
+    before = to_utc(before)
+    finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=before)
     failed = list(newest.filter(finished)[: MAX_JOBS + 1])
     retrying = list(jobs.retrying().order_by("-pk")[: MAX_JOBS + 1]) if before is None else []
     rows, words = failed[:MAX_JOBS] + retrying[:MAX_JOBS], search.casefold().split()[:MAX_WORDS]
-    older = failed[MAX_JOBS][3] if len(failed) > MAX_JOBS else None
+    older = to_utc(failed[MAX_JOBS][3]) if len(failed) > MAX_JOBS else None
     if older and words:
         in_kind = (Q(kind__icontains=word) for word in words)
         # The index alone can answer the subquery, which may have to pass over every failed job.
@@ -137,7 +138,7 @@ def group_failures(
     for row in {row[0]: row for row in rows}.values():
         failure = _read_failure(row, by_error=by_error)
         by_cause[failure.cause].append(failure)
-    older, end = older and to_aware(older), (before and to_aware(before)) or conf.clock().now()
+    end = before or conf.clock().now()
     # The trend must not show a time whose failures were not read as a time without failures.
     period = min(TREND_PERIOD, max(end - older, timedelta(seconds=1))) if older else TREND_PERIOD
     groups = [
@@ -167,8 +168,7 @@ def _read_failure(row: tuple[Any, ...], *, by_error: bool) -> _Failure:
     exception = error_type or (message if message in ERROR_CODES else "")
     cause = (kind, str(exception), str(location or "")) if by_error else (kind, "", "")
     text = " ".join((*cause, str(message or ""))) if by_error else kind
-    last = parse_utc_timestamp(at) or to_aware(finished_at or inserted_at)
-    assert last is not None
+    last = parse_utc_timestamp(at) or to_utc(finished_at or inserted_at)
     first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
     is_final = state == "failed"
     return _Failure(job_id, cause, text.casefold(), is_final, is_final and dismissed is True, first, last)

@@ -22,8 +22,8 @@ from django.db.models.fields.json import (
     KeyTransformLte,
 )
 from django.db.models.functions.datetime import TruncBase
-from django.utils import timezone
 
+from django_belay._api.timezones import to_project_time, to_utc
 from django_belay._compat.django import compile_json_path
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import flatten_text_array
@@ -64,15 +64,13 @@ class InstantField(_DateTimeField):
             return value
         if isinstance(expression, TruncBase):  # Already truncated in local time.
             return value
-        return timezone.make_naive(value.replace(tzinfo=UTC), timezone.get_default_timezone())
+        return to_project_time(value.replace(tzinfo=UTC))
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
         if not prepared:
             value = self.get_prep_value(value)
         if isinstance(value, datetime) and not settings.USE_TZ and connection.vendor == "sqlite":
-            if timezone.is_naive(value):
-                value = timezone.make_aware(value, timezone.get_default_timezone())
-            value = timezone.make_naive(value, UTC)
+            value = to_utc(value).replace(tzinfo=None)
         return super().get_db_prep_value(value, connection, prepared=True)
 
 

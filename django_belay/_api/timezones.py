@@ -1,22 +1,53 @@
-"""Convert datetimes according to the project's ``USE_TZ`` setting."""
+"""Convert times between the package and a project, which may have ``USE_TZ`` off.
+
+The package computes only with aware times, such as ``conf.clock().now()``. Without ``USE_TZ``, models and the project's
+code hold naive local times, which repeat or skip an hour when the clocks change. So a time that is read from a model
+goes through ``to_utc()`` before it is compared, subtracted or passed to the storage. Filters on our models accept
+aware times in every project.
+"""
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
+from typing import overload
 
 from django.conf import settings
-from django.utils.timezone import get_default_timezone, is_naive, make_aware, make_naive
+from django.utils.timezone import get_default_timezone, is_naive, localtime, make_aware, make_naive
 
 MUST_BE_AWARE = "must be an aware datetime. Use django.utils.timezone.now() or make_aware()."
 
 
 def to_aware(value: datetime) -> datetime | None:
-    """Return ``value`` as an aware datetime, or ``None`` if it is naive and ``USE_TZ`` is on."""
+    """Return a caller's argument as an aware datetime, or ``None`` if it is naive and ``USE_TZ`` is on."""
     if not is_naive(value):
         return value
     return None if settings.USE_TZ else make_aware(value, get_default_timezone())
 
 
+@overload
+def to_utc(value: datetime) -> datetime: ...
+@overload
+def to_utc(value: datetime | None) -> datetime | None: ...
+def to_utc(value: datetime | None) -> datetime | None:
+    """Convert a model's time, or any aware datetime, to UTC."""
+    if value is None:
+        return None
+    try:
+        return (make_aware(value, get_default_timezone()) if is_naive(value) else value).astimezone(UTC)
+    except OverflowError:
+        return value.replace(tzinfo=UTC)
+
+
 def to_project_time(value: datetime) -> datetime:
     """Convert an aware datetime to naive local time if ``USE_TZ`` is off, to match ``timezone.now()``."""
-    return value if settings.USE_TZ else make_naive(value, get_default_timezone())
+    if settings.USE_TZ:
+        return value
+    try:
+        return make_naive(value, get_default_timezone())
+    except OverflowError:  # The storage reads an infinite timestamp as the first or last datetime.
+        return value.replace(tzinfo=None)
+
+
+def to_local(value: datetime) -> datetime:
+    """Convert a time to the zone in which Django shows times. Without ``USE_TZ``, it ignores the active zone."""
+    return localtime(to_utc(value), None if settings.USE_TZ else get_default_timezone())

@@ -15,9 +15,8 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop
 
-from django_belay import approvals
+from django_belay import approvals, conf
 from django_belay._api import control
-from django_belay._api.timezones import to_project_time
 from django_belay.contract.validation import MAX_TEXT
 from django_belay.db import storage_for_client
 from django_belay.exceptions import (
@@ -29,7 +28,6 @@ from django_belay.exceptions import (
     Unavailable,
 )
 from django_belay.explanation.requests import quote_prompt
-from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import JobFilter
@@ -146,7 +144,7 @@ def _build_cards(
     request: HttpRequest, ids: Sequence[int], answer: AnswerForm | None
 ) -> Iterator[dict[str, Any]]:
     """Yield the template context of each pending request of the jobs."""
-    now = get_now()
+    now = conf.clock().now()
     try:
         rows = storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids)) if ids else []
         jobs = {row.id: row for row in reversed(rows)}
@@ -160,7 +158,7 @@ def _build_cards(
         card = {
             "job": link(f"{job.kind} {job.id}", page_url("job_change", job.id)),
             "id": sanitize(approval.id),
-            "times": [(label, format_timestamp(to_project_time(at), now)) for label, at in times if at],
+            "times": [(label, format_timestamp(at, now)) for label, at in times if at],
         }
         if has_perm(request, "view_job_payload"):
             card |= {"prompt": sanitize(approval.prompt), "arguments": format_arguments(job.kind, job.input)}

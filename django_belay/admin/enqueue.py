@@ -18,10 +18,9 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from django_belay import client
+from django_belay import client, conf
 from django_belay._api import queue_names
 from django_belay.exceptions import BelayError, InvalidInput
-from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.parsing import clean
@@ -158,7 +157,7 @@ class JobEnqueueAdmin(BelayModelAdmin):
             text = gettext("No job was enqueued because job %(id)s has the same unique key.")
         else:
             row = Job(pk=job_id, kind=definition.kind)
-            log_changes(request, [row], lambda: gettext("Enqueued by hand."), at=get_now())
+            log_changes(request, [row], lambda: gettext("Enqueued by hand."), at=conf.clock().now())
             text = (
                 gettext("This job is debounced, so the call was merged into job %(id)s, which was waiting.")
                 if job.duplicate

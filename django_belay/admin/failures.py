@@ -9,8 +9,9 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
+from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_duration, format_number
-from django_belay.explanation.times import format_relative, get_now
+from django_belay.explanation.times import format_relative
 from django_belay.failures import MAX_JOBS, Failures, group_failures
 from django_belay.records.wait_record import parse_utc_timestamp
 
@@ -74,7 +75,7 @@ class FailureAdmin(PageAdmin):
 def _describe_groups(
     failures: Failures, filters: dict[str, str], *, has_more: bool, with_payloads: bool
 ) -> Iterator[dict[str, Any]]:
-    groups, now, queue = failures.groups[:MAX_GROUPS], get_now(), filters.get("queue")
+    groups, now, queue = failures.groups[:MAX_GROUPS], conf.clock().now(), filters.get("queue")
     samples = load_last_errors([group.sample_id for group in groups]) if with_payloads else {}
     for group in groups:
         query = {"kind": group.kind}

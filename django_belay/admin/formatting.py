@@ -6,13 +6,14 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final
 
-from django.utils import formats, timezone
+from django.utils import formats
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
 
 from django_belay._api.formatting import format_number
+from django_belay._api.timezones import to_local
 from django_belay.contract.money import to_dollars
 from django_belay.explanation.states import DELAYS, get_display_state, get_label
 from django_belay.explanation.style import Style
@@ -53,7 +54,7 @@ def format_time(timestamp: datetime | None, now: datetime) -> SafeString | str:
         return ""
     if is_infinite(timestamp):
         return _("never")
-    local, today = (timezone.localtime(at) if timezone.is_aware(at) else at for at in (timestamp, now))
+    local, today = to_local(timestamp), to_local(now)
     text = formats.localize_input(local.time())  # The display formats omit seconds.
     if local.date() != today.date():
         format_name = "MONTH_DAY_FORMAT" if local.year == today.year else "DATE_FORMAT"
@@ -63,7 +64,7 @@ def format_time(timestamp: datetime | None, now: datetime) -> SafeString | str:
 
 def time_tag(text: str, timestamp: datetime) -> SafeString:
     """Wrap ``text`` in a ``<time>`` element whose tooltip is the exact timestamp."""
-    local = timezone.localtime(timestamp) if timezone.is_aware(timestamp) else timestamp
+    local = to_local(timestamp)
     exact = local.isoformat(sep=" ", timespec="milliseconds")
     return format_html('<time datetime="{}" title="{}">{}</time>', local.isoformat(), exact, text)
 

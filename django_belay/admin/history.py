@@ -13,6 +13,7 @@ from django.http import HttpRequest
 from django.utils import timezone, translation
 
 from django_belay._api import admin_log
+from django_belay._api.timezones import to_project_time, to_utc
 
 from .job_query import MAX_SKEW
 
@@ -28,7 +29,8 @@ def entries_since(entries: QuerySet[LogEntry], timestamp: datetime) -> QuerySet[
     """
     newest = LogEntry.objects.aggregate(pk=Max("pk"))["pk"] or 0
     probes = LogEntry.objects.filter(pk__in=range(1, newest, newest // PROBES + 1))
-    earlier = probes.filter(action_time__lt=timestamp - MAX_SKEW).aggregate(pk=Max("pk"))["pk"] or 0
+    before = to_project_time(to_utc(timestamp) - MAX_SKEW)
+    earlier = probes.filter(action_time__lt=before).aggregate(pk=Max("pk"))["pk"] or 0
     return entries.filter(pk__gt=earlier)
 
 

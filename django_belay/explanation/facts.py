@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from django.db.models import Count, Q, Sum
 
+from django_belay import conf
 from django_belay._api.elixir import find_elixir_queues
-from django_belay._api.timezones import to_project_time
+from django_belay._api.timezones import to_project_time, to_utc
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import RunStatus
@@ -57,7 +58,6 @@ from .handled_errors import read_handled_error, read_steps
 from .requests import read_requests, unanswered_requests
 from .states import count_unfinished, read_most_urgent, split_ready, with_display_state
 from .timers import Delay
-from .times import get_now
 from .waits import MAX_LISTED, MAX_NAME_LOOKUPS, Waits
 
 #: The number of failed descendants that are checked before a retry of them all is offered.
@@ -103,7 +103,9 @@ class JobFacts:
 
     @classmethod
     def of_row(cls, row: JobRow, *, has_steps: bool = True, with_payloads: bool) -> JobFacts:
-        return cls(job=_to_model(row, has_steps=has_steps), now=get_now(), with_payloads=with_payloads)
+        return cls(
+            job=_to_model(row, has_steps=has_steps), now=conf.clock().now(), with_payloads=with_payloads
+        )
 
     @cached_property
     def approvals(self) -> frozenset[str]:
@@ -114,7 +116,7 @@ class JobFacts:
     def needs_approval(self) -> bool:
         """Whether the job is waiting and has a request that is unanswered."""
         job = self.job
-        is_waiting = job.state == "awaiting" and (job.ready_at is None or job.ready_at > self.now)
+        is_waiting = job.state == "awaiting" and (job.ready_at is None or to_utc(job.ready_at) > self.now)
         if not (is_waiting and self.approvals):
             return False
         return unanswered_requests().using(job._state.db).filter(job_id=job.pk).exists()
@@ -292,7 +294,7 @@ class JobFacts:
     def running_step(self) -> str | None:
         """The step that the job's worker last reported, unless it has finished since."""
         job = self.job
-        if job.state != "running" or job.lease_until is None or job.lease_until <= self.now:
+        if job.state != "running" or job.lease_until is None or to_utc(job.lease_until) <= self.now:
             return None
         with suppress(BelayError):  # Do not wait for the journal to have an owner.
             name = find_running_step(get_running_storage().list_nodes(), job.pk, job.leased_by)
@@ -315,7 +317,7 @@ class JobFacts:
             *events.order_by("-seq").values_list("inserted_at", flat=True)[:1],
             *self._signals.filter(name__in=_OWN_SIGNALS).values_list("inserted_at", flat=True),
         ]
-        return max(filter(None, timestamps), default=None)
+        return max((to_utc(at) for at in timestamps if at), default=None)
 
     @cached_property
     def children(self) -> ChildSummary:

@@ -14,6 +14,7 @@ from django.db.models import Case, F, When
 from django.utils.translation import gettext as _
 
 from django_belay import queues
+from django_belay._api.timezones import to_utc
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import BelayError
@@ -37,7 +38,7 @@ class _BriefSummary(StatusSummary):
 
     def get_headline(self, queue: queues.QueueInfo | None) -> str:
         job = self.job
-        due = job.ready_at or job.inserted_at
+        due = to_utc(job.ready_at or job.inserted_at)
         if queue and job.state == "ready" and due <= self.now:
             if queue.is_paused:
                 return _("The queue is paused, so no jobs will start.")

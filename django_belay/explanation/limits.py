@@ -7,6 +7,7 @@ from datetime import datetime
 from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
+from django_belay._api.timezones import to_utc
 from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
 from django_belay.exceptions import BelayError
@@ -21,7 +22,7 @@ from .style import Style
 def describe_obstacle(facts: JobFacts, style: Style) -> str:
     """Return a sentence about the pause or limit that holds a job back, or an empty string."""
     job, now = facts.job, facts.now
-    is_due = job.state == "ready" if job.ready_at is None else job.ready_at <= now
+    is_due = job.state == "ready" if job.ready_at is None else to_utc(job.ready_at) <= now
     if not (job.state == "ready" or (job.state == "awaiting" and is_due)):
         return ""
     try:

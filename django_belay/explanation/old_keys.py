@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
+from django_belay._api.timezones import to_utc
 from django_belay.contract.job import Step as StepRow
 from django_belay.failures import list_generations
 from django_belay.models import Step
@@ -35,7 +36,7 @@ def find_old_calls(
 ) -> dict[int, list[str]]:
     """Return the unanswered calls with old keys, by job ID. ``jobs`` is a queryset of all jobs.
 
-    ``now`` comes from ``get_now()``. With ``children``, include the descendants that a retry with children runs again.
+    With ``children``, include the descendants that a retry with children runs again.
     """
     found: dict[int, list[str]] = {}
     ids = iter(ids)
@@ -72,7 +73,9 @@ def _read_histories(jobs: Any, ids: Sequence[int], before: datetime) -> Iterator
 
 def _to_row(job_id: int, seq: int, name: str, at: datetime, value: bytes | None) -> StepRow:
     data = bytes(value or b"null")
-    return StepRow(job_id=job_id, seq=seq, name=name, value=data, usd_micros=0, tokens=0, inserted_at=at)
+    return StepRow(
+        job_id=job_id, seq=seq, name=name, value=data, usd_micros=0, tokens=0, inserted_at=to_utc(at)
+    )
 
 
 def _list_old_calls(steps: Sequence[StepRow], before: datetime) -> list[str]:
@@ -98,7 +101,7 @@ def _list_old_calls(steps: Sequence[StepRow], before: datetime) -> list[str]:
 def warn_about_job(facts: JobFacts, style: Style) -> str:
     """Return the warning about a job and the failed descendants that would run with it, or an empty string."""
     job = facts.job
-    if job.state == "succeeded" or job.is_erased or facts.now - job.inserted_at < KEY_LIFETIME:
+    if job.state == "succeeded" or job.is_erased or facts.now - to_utc(job.inserted_at) < KEY_LIFETIME:
         return ""
     descendants = facts.failed_descendants if job.is_finished or job.state == "paused" else ()
     ids = [job.pk, *(one.pk for one in descendants)]

@@ -11,6 +11,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay._api.timezones import to_utc
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import STATES
@@ -78,7 +79,7 @@ class StatusSummary:
         )
 
     def _ready(self) -> Iterator[str]:
-        due = self.job.ready_at or self.job.inserted_at
+        due = to_utc(self.job.ready_at or self.job.inserted_at)
         if due > self.now:
             yield self._describe_delay(due)
         elif self.obstacle:
@@ -113,7 +114,7 @@ class StatusSummary:
         return self.style.format(_("Snoozed until {when}."), when=when)
 
     def _awaiting(self) -> Iterator[str]:
-        job, until = self.job, self.job.ready_at
+        job, until = self.job, to_utc(self.job.ready_at)
         if job.await_name == STOPPED:
             yield self._describe_original()
             return
@@ -230,7 +231,7 @@ class StatusSummary:
     def _running(self) -> Iterator[str]:
         job = self.job
         worker = self.style.name((job.leased_by or "?").partition(":")[0])
-        if job.lease_until is not None and job.lease_until > self.now:
+        if job.lease_until is not None and to_utc(job.lease_until) > self.now:
             text = _("Attempt {number} is running on {worker}.")
             yield self.style.format(text, number=job.attempt, worker=worker)
         else:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import datetime
 
-from django.utils import timezone
 from django.utils.translation import gettext as _
+
+from django_belay._api.timezones import to_utc
 
 from .times import format_relative, is_infinite
 
@@ -33,6 +34,5 @@ class Style:
         """Format a timestamp as both absolute and relative time."""
         if is_infinite(timestamp):
             return _("never")
-        aware = timezone.make_aware(timestamp) if timezone.is_naive(timestamp) else timestamp
-        utc = aware.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="seconds")
+        utc = to_utc(timestamp).replace(tzinfo=None).isoformat(timespec="seconds")
         return f"{utc}Z ({format_relative(timestamp, now)})"

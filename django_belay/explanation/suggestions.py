@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from django_belay._api.timezones import to_utc
 from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
@@ -66,7 +67,7 @@ def has_effect(facts: JobFacts, action: str) -> bool:
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
             return has_budget and (facts.can_retry(Retry()) or (is_over_budget(job) and shares_budget(job)))
         case "run_now":
-            is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= facts.now)
+            is_due = job.state == "ready" and (job.ready_at is None or to_utc(job.ready_at) <= facts.now)
             if job.display_state == "scheduled" and facts.delay.rate:
                 return False
             return job.state in Reschedule.states and (

@@ -11,6 +11,7 @@ from typing import Any, Final
 from django.db.models import Case, F, Q, When, Window
 from django.db.models.functions import RowNumber
 
+from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.models import Job, Step
@@ -71,7 +72,7 @@ def read_delays(jobs: Sequence[Job]) -> defaultdict[int, Delay]:
 
 def _is_due_at(row: dict[str, Any], due: datetime) -> bool:
     until = get_until(row)
-    return until is not None and is_same_time(until, due)
+    return until is not None and is_same_time(until, to_utc(due))
 
 
 def _get_rate_name(content: bytes | None) -> str | None:

@@ -1,30 +1,23 @@
-"""Read and format timestamps in the form that the models use."""
+"""Read and format timestamps."""
 
 from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
 
-from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_belay import conf
 from django_belay._api.formatting import format_duration
-from django_belay._api.timezones import to_project_time
+from django_belay._api.timezones import to_utc
 from django_belay.contract.job import JSON
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.records.wait_record import parse_utc_timestamp
 
 
-def get_now() -> datetime:
-    """Return the current time for comparison with model fields (naive if ``USE_TZ`` is off)."""
-    return to_project_time(conf.clock().now())
-
-
 def parse_timestamp(text: JSON) -> datetime | None:
     """Parse a timestamp stored in a payload. Return ``None`` if it is invalid or out of range."""
     parsed = parse_utc_timestamp(text)
-    return None if parsed is None or not EARLIEST < parsed < LATEST else to_project_time(parsed)
+    return None if parsed is None or not EARLIEST < parsed < LATEST else parsed
 
 
 def is_infinite(timestamp: datetime) -> bool:
@@ -36,8 +29,7 @@ def format_relative(timestamp: datetime | None, now: datetime) -> str:
     """Format a timestamp relative to ``now``, such as ``5 min ago`` or ``in 2 h``."""
     if timestamp is None:
         return ""
-    # Without USE_TZ, model fields hold naive local times.
-    timestamp, now = (timezone.make_aware(at) if timezone.is_naive(at) else at for at in (timestamp, now))
+    timestamp = to_utc(timestamp)
     text = _("%(duration)s ago") if timestamp <= now else _("in %(duration)s")
     return text % {"duration": format_duration(now - timestamp)}
 
@@ -46,4 +38,4 @@ def format_elapsed(job: Any, now: datetime) -> str:
     """Format the time from a job's first start to its finish, or to now if it is running. Waits count."""
     if job.started_at is None or not (job.finished_at or job.state == "running"):
         return ""
-    return format_duration((job.finished_at or now) - job.started_at)
+    return format_duration(to_utc(job.finished_at or now) - to_utc(job.started_at))

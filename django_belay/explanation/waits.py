@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from django.db.models import Q
 
+from django_belay._api.timezones import to_utc
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.models import Job, Signal
@@ -44,7 +45,7 @@ class Waits:
     @cached_property
     def delays(self) -> Mapping[int, Delay]:
         """The timer or rate limit that keeps each job from being due."""
-        return read_delays([job for job in self._jobs if job.ready_at and job.ready_at > self._now])
+        return read_delays([job for job in self._jobs if job.ready_at and to_utc(job.ready_at) > self._now])
 
     @cached_property
     def signals(self) -> Mapping[int, Sequence[str]]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from django.db.models import Case, Count, Max, Min, When
 
-from django_belay._api.timezones import to_aware
+from django_belay._api.timezones import to_utc
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
 from django_belay.models import recovered_condition, unfrozen_condition
@@ -56,7 +56,7 @@ def find_failing_kinds() -> list[FailingKind]:
         .annotate(jobs=Count("*"), last=Max("finished_at"), low=Min("queue"), high=Max("queue"))
     )
     kinds = {
-        kind: FailingKind(kind, count, last and to_aware(last), queues=set(queues))
+        kind: FailingKind(kind, count, to_utc(last), queues=set(queues))
         for kind, count, last, *queues in failed
     }
     if registry.extensions:  # Only they mark errors as expected, and reading the errors is slow.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from django_belay import conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.step_rates import add_unwoken_jobs
-from django_belay._api.timezones import to_aware
+from django_belay._api.timezones import to_utc
 from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status, hash_kind
@@ -169,7 +169,7 @@ def _count_jobs(storage: Storage, now: datetime) -> list[QueueStats]:
 def _oldest_expired_lease(now: datetime) -> datetime | None:
     oldest = stored_jobs().running().filter(lease_until__lte=now).order_by("lease_until")
     expiry: datetime | None = oldest.values_list("lease_until", flat=True).first()
-    return expiry and to_aware(expiry)  # Without USE_TZ, model fields hold local times.
+    return to_utc(expiry)
 
 
 def _read_counts(value: object) -> dict[str, int]:

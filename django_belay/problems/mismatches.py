@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
-from django_belay._api.timezones import to_aware
+from django_belay._api.timezones import to_utc
 from django_belay._platform import processes
 from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, MISMATCH_SCOPE
 from django_belay.failures import stored_jobs
@@ -68,7 +68,7 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
             held_up=held_up.get((kind, scope), HeldUp()),
             restored=restored_count,
             is_accident=job_id in accidents,
-            last_frozen=last_frozen and to_aware(last_frozen),
+            last_frozen=to_utc(last_frozen),
         )
         for kind, scope, count, job_id, first_queue, last_queue, last_frozen, restored_count in rows
     )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from django.db.models import BooleanField
 
-from django_belay._api.timezones import to_aware
+from django_belay._api.timezones import to_utc
 from django_belay.failures import stored_jobs
 from django_belay.models import Signal
 from django_belay.queries.last_error import ColumnFunc, LastError
@@ -57,7 +57,7 @@ def find_missed_undos() -> list[KindMissedUndos]:
     last_aborted: dict[str, datetime] = {}
     for kind, job_id, state, finished_at in rows:
         kinds[kind].append((job_id, state))
-        if aborted_at := finished_at and to_aware(finished_at):
+        if aborted_at := to_utc(finished_at):
             last_aborted[kind] = max(aborted_at, last_aborted.get(kind, aborted_at))
     names = [str(job_id) for found in kinds.values() for job_id, _ in found[:MAX_LISTED]]
     signals = Signal.objects.using(jobs.db).filter(scope=MISSED_UNDOS_SCOPE, name__in=names)

@@ -11,7 +11,7 @@ from django.db.models import Count, F, Min
 from django.db.models.functions import Collate
 
 from django_belay import conf
-from django_belay._api.timezones import to_aware
+from django_belay._api.timezones import to_utc
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
 from django_belay.engine.options import WorkerOptions
@@ -53,6 +53,6 @@ def count_unknown_kinds(workers: Sequence[Worker], shared: Collection[str], now:
     for queue, kind, count, oldest in groups.annotate(Count("pk"), Min("inserted_at")):
         if (queue, kind) in unknown:
             restarted_at = min(worker.node.started_at for worker in serving[queue])
-            if (to_aware(oldest) or now) < max(restarted_at, now - WorkerOptions().new_argument_wait):
+            if to_utc(oldest) < max(restarted_at, now - WorkerOptions().new_argument_wait):
                 counts[kind] += count
     return counts

@@ -17,6 +17,7 @@ from django.core import signing
 from django.db.models import F, Q
 
 from django_belay._api.control import resolve_id
+from django_belay._api.timezones import to_utc
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.settlement import Member
 from django_belay.contract.state import TERMINAL
@@ -148,10 +149,10 @@ class ActionRun:
         """Return whether the job was selected by ID, or already matched when the action was requested."""
         if self.ids is not None:
             return True
-        requested_at = datetime.fromisoformat(self.requested_at)
+        requested_at, finished_at = to_utc(datetime.fromisoformat(self.requested_at)), to_utc(job.finished_at)
         # Comparing IDs is not enough, because transactions can commit out of ID order.
-        return job.inserted_at <= requested_at and not (
-            job.state in TERMINAL and job.finished_at is not None and job.finished_at > requested_at
+        return to_utc(job.inserted_at) <= requested_at and not (
+            job.state in TERMINAL and finished_at is not None and finished_at > requested_at
         )
 
     def skip(

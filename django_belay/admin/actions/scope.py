@@ -11,9 +11,10 @@ from typing import Final
 
 from django.db.models import Count, Min, Q
 
+from django_belay import conf
+from django_belay._api.timezones import to_utc
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import STATES
-from django_belay.explanation.times import get_now
 from django_belay.models import Job
 
 from .definitions import Action
@@ -64,7 +65,7 @@ def create_run(action: Action, *, ids: list[int] | None, query: str | None, back
         query=query,
         back=back,
         max_id=newest or 0,
-        requested_at=get_now().isoformat(),
+        requested_at=conf.clock().now().isoformat(),
     )
 
 
@@ -114,7 +115,7 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
         rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state")
         for state, count, since in rows.annotate(Count("pk"), Min("inserted_at")):
             counts[state] += count
-            enqueued.append(since)
+            enqueued.append(to_utc(since))
         has_more = result.has_more or result.end is not None
         before = result.ids[-1] if result.has_more else result.end or before
     order = [*STATES, *sorted(counts.keys() - set(STATES))]

@@ -22,6 +22,7 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
+from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
@@ -36,7 +37,6 @@ from django_belay.db import require_owner
 from django_belay.exceptions import BelayError
 from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, find_old_calls
 from django_belay.explanation.states import with_display_state
-from django_belay.explanation.times import get_now
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, JobState
 
@@ -238,7 +238,9 @@ class JobActionsAdmin(JobListAdmin):
         problem = ""
         try:
             require_owner()  # Otherwise the outbox would apply the action without a result to report or log.
-            has_remaining = advance(run, action, jobs, partial(_log, request, action, run, get_now()))
+            has_remaining = advance(
+                run, action, jobs, partial(_log, request, action, run, conf.clock().now())
+            )
         except BelayError as error:
             has_remaining, problem = True, str(error)
         if has_remaining:
@@ -251,7 +253,7 @@ class JobActionsAdmin(JobListAdmin):
         assert run.ids is not None
         require_owner()  # A subprocess would wait for one.
         result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
-        _log(request, action, run, get_now(), [Job(pk=run.ids[0])])
+        _log(request, action, run, conf.clock().now(), [Job(pk=run.ids[0])])
         return self.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
 
     def _render_progress(
@@ -308,7 +310,7 @@ class JobActionsAdmin(JobListAdmin):
 
 def _warn_about_keys(counts: scope.StateCounts) -> str:
     """Name the jobs' unanswered calls that have old idempotency keys, and say if some jobs were not examined."""
-    now = get_now()
+    now = conf.clock().now()
     has_old_jobs = counts.since is not None and now - counts.since > KEY_LIFETIME
     found = find_old_calls(Job.objects.all(), counts.newest if has_old_jobs else (), now, children=True)
     sentences = [describe_old_calls(found, HTML)]

@@ -20,8 +20,10 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_duration
+from django_belay._api.timezones import to_utc
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import format_cost, format_tokens, job_badge, time_tag, tone_badge
@@ -29,7 +31,7 @@ from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
 from django_belay.admin.payload import format_arguments, sanitize
 from django_belay.admin.urls import link, page_url, parse_digits
 from django_belay.explanation.states import with_display_state
-from django_belay.explanation.times import format_elapsed, format_relative, get_now, is_infinite
+from django_belay.explanation.times import format_elapsed, format_relative, is_infinite
 from django_belay.explanation.values import MAX_BYTES
 from django_belay.models import Job
 from django_belay.queries.last_error import LastError
@@ -267,7 +269,7 @@ class JobListAdmin(BelayModelAdmin):
     @admin.display(description=pgettext_lazy("of a job", "time"))
     def time(self, job: Job) -> SafeString:
         """Display when the job is due, when it started, or when it finished and how long it took."""
-        now = get_now()
+        now = conf.clock().now()
         text, timestamp, note = _describe_time(job, now)
         return _two_lines(time_tag(text, timestamp), note)
 
@@ -287,9 +289,9 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
         return format_relative(job.finished_at, now), job.finished_at, note
     if job.state == "running":
         note = gettext("cancellation requested") if job.cancel_requested else ""
-        if job.lease_until is not None and job.lease_until < now:
+        if job.lease_until is not None and to_utc(job.lease_until) < now:
             note = gettext("lease expired")
-    if job.state == "ready" and job.ready_at is not None and job.ready_at > now:
+    if job.state == "ready" and job.ready_at is not None and to_utc(job.ready_at) > now:
         due = gettext("never") if is_infinite(job.ready_at) else format_relative(job.ready_at, now)
         return due, job.ready_at, note
     is_queued = job.state in ("ready", "held")
@@ -300,7 +302,8 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
             note,
         )
     since = (job.ready_at if is_queued else None) or job.inserted_at
-    return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, note
+    duration = format_duration(now - to_utc(since))
+    return gettext("waiting for %(duration)s") % {"duration": duration}, since, note
 
 
 def _arguments(job: Any) -> SafeString | str:

@@ -16,6 +16,7 @@ from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
 from django_belay._api import form_data, legacy
+from django_belay._api.timezones import to_utc
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import format_full_value
 from django_belay.admin.urls import parse_digits
@@ -97,12 +98,12 @@ class HistoryPage:
     @property
     def since(self) -> datetime | None:
         """The start of this page's time range, or ``None`` on the earliest page."""
-        return None if self.before is None else self.before["inserted_at"]
+        return None if self.before is None else to_utc(self.before["inserted_at"])
 
     @property
     def until(self) -> datetime | None:
         """The end of this page's time range, or ``None`` on the latest page."""
-        return self.steps[-1]["inserted_at"] if self.back and self.steps else None
+        return to_utc(self.steps[-1]["inserted_at"]) if self.back and self.steps else None
 
     def covers(self, timestamp: datetime | None) -> bool:
         """Return whether ``timestamp`` is in this page's time range. ``None`` belongs to the latest page."""

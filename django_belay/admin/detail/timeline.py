@@ -19,6 +19,7 @@ from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import DisplayCount, format_duration
+from django_belay._api.timezones import to_utc
 from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens
 from django_belay.admin.payload import Payload, build_payload, format_name, sanitize
@@ -118,8 +119,8 @@ class Timeline:
     def build(self) -> tuple[list[TimelineEntry], dict[str, Any]]:
         """Return the rows, and the labels of the time axis with the links to other pages."""
         job, history = self.job, self.history
-        start = history.since or job.started_at or job.inserted_at
-        end = max(start, history.until or job.finished_at or self.now)
+        start = to_utc(history.since or job.started_at or job.inserted_at)
+        end = max(start, to_utc(history.until or job.finished_at or self.now))
         rows = fold(self._trace(end))
         expanded = next((row for row in rows if len(row) > 1 and _get_key(row) == self.query.get("row")), [])
         page = Paginator(expanded, PARTS_PER_PAGE).get_page(self.query.get("p"))
@@ -173,13 +174,14 @@ class Timeline:
     def _trace(self, until: datetime) -> Iterator[Span]:
         """Yield a span for everything that happened in the page's time range."""
         job, history = self.job, self.history
-        since, dates = job.started_at or job.inserted_at, self._date_errors()
+        since = to_utc(job.started_at or job.inserted_at)
+        dates = self._date_errors()
         steps, working_since = trace_steps(
             history, self.facts.approvals, since, [at for _at, at in dates if at], until
         )
         yield from steps
         others = [Span("queued", "", None, job.inserted_at, job.inserted_at, job.started_at or until)]
-        began: datetime | None = job.started_at
+        began = to_utc(job.started_at)
         errors = get_errors(job)
         for index, (at, position) in enumerate(dates):
             # An attempt's start is only stored for the first. Later ones are drawn from their first record.
@@ -287,13 +289,17 @@ class Timeline:
         that retry was not logged, the time at which the job last became due is used instead.
         """
         job, dates = self.job, list[tuple[datetime | None, datetime | None]]()
-        retries = [entry.action_time for entry in self._find_logged(_RETRIED)]
+        retries = [to_utc(entry.action_time) for entry in self._find_logged(_RETRIED)]
         for entry in reversed(get_errors(job)):
             is_final = not dates and job.state in ("failed", "cancelled")
-            position = at = parse_timestamp(entry.get("at")) or (job.finished_at if is_final else None)
+            position = at = parse_timestamp(entry.get("at")) or (
+                to_utc(job.finished_at) if is_final else None
+            )
             if at is None and "reason" in entry:
                 limit = min((later for _at, later in dates if later is not None), default=None)
-                known = retries or ([] if entry["reason"] == DOOMED else [job.ready_at or job.inserted_at])
+                known = retries or (
+                    [] if entry["reason"] == DOOMED else [to_utc(job.ready_at or job.inserted_at)]
+                )
                 position = max((time for time in known if limit is None or time < limit), default=None)
             dates.append((at, position))
         return dates[::-1]
@@ -320,7 +326,7 @@ class Timeline:
                 entry, text=text, payload=self._payload(stored, url, lambda data: unwrap(decode(data)))
             )
         description = describe_internal_step(name, stored["content"], self.now, self._prompts)
-        until, finished_at = get_until(row), self.job.finished_at
+        until, finished_at = get_until(row), to_utc(self.job.finished_at)
         if name.startswith(SLEEP) and until and finished_at and finished_at < until:
             description = describe_unfinished_sleep(name, until, self.now)
         payload = None

@@ -16,6 +16,7 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
+from django_belay import conf
 from django_belay._api import legacy
 from django_belay._api.formatting import format_number
 from django_belay._compat.django import redirect_for_missing_object
@@ -36,7 +37,6 @@ from django_belay.explanation.facts import JobFacts, get_running_storage, starts
 from django_belay.explanation.states import get_label, with_display_state
 from django_belay.explanation.status import StatusSummary
 from django_belay.explanation.suggestions import has_effect
-from django_belay.explanation.times import get_now
 from django_belay.explanation.values import decode
 from django_belay.models import Job, Signal, Step
 from django_belay.queries.retrying import step_errors
@@ -160,7 +160,7 @@ class JobDetailAdmin(JobListAdmin):
         }
         query = {name: value for name, value in {**numbers, "row": request.GET.get("row")}.items() if value}
         back, before = numbers["back"] or 0, numbers["events"]
-        facts = JobFacts(job=job, now=get_now(), with_payloads=with_payloads)
+        facts = JobFacts(job=job, now=conf.clock().now(), with_payloads=with_payloads)
         history = read_history_page(facts, back=back, events_before=before)
         timeline = Timeline(facts=facts, history=history, urls=urls, query=query)
         entries, pages = timeline.build()

@@ -11,6 +11,7 @@ from itertools import pairwise
 from math import inf
 from typing import Any, Final
 
+from django_belay._api.timezones import to_utc
 from django_belay.contract.names import is_reserved
 from django_belay.explanation.timers import get_until
 from django_belay.records.reserved import ANSWER, AWAIT, CHILDREN_WAIT, REQUEST
@@ -50,6 +51,9 @@ class Span:
     end: datetime | None = None
     is_estimate: bool = False
 
+    def __post_init__(self) -> None:
+        self.at, self.start, self.end = to_utc(self.at), to_utc(self.start), to_utc(self.end)
+
 
 def trace_steps(
     history: HistoryPage,
@@ -68,7 +72,7 @@ def trace_steps(
     starts: dict[str, datetime | None] = {}  # Of the steps that contain others, which are recorded last.
     working_since, at, last_work = None if history.before else since, since, since
     for row in history.steps:
-        name, at = row["name"], row["inserted_at"] or at
+        name, at = row["name"], to_utc(row["inserted_at"] or at)
         if stops and working_since and any(working_since < stop < at for stop in stops):
             working_since = None
         if get_request_id(name) in approvals and not name.startswith((REQUEST, ANSWER)):
@@ -97,7 +101,7 @@ def trace_steps(
                     wait.source = row
                     continue
         spans.append(span)
-    child_ends = [child.finished_at for child in history.children if child.finished_at]
+    child_ends = [to_utc(child.finished_at) for child in history.children if child.finished_at]
     for wait, after in pairwise(spans):
         # A wait for child jobs has no outcome, and neither has one that lost a race.
         if wait.source["name"].startswith(CHILDREN_WAIT):

@@ -11,6 +11,7 @@ from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
+from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import format_number
 from django_belay.admin.actions.definitions import ACTIONS
@@ -24,7 +25,7 @@ from django_belay.explanation.states import (
     get_urgency,
     with_display_state,
 )
-from django_belay.explanation.times import format_elapsed, get_now
+from django_belay.explanation.times import format_elapsed
 from django_belay.models import Job
 
 from .members import JobGraph, condense, read_tree, read_workflow
@@ -79,7 +80,7 @@ class JobGraphAdmin(BelayModelAdmin):
     def _render_graph(
         self, request: HttpRequest, graph: JobGraph, title: str, *, is_tree: bool
     ) -> HttpResponse:
-        now = get_now()
+        now = conf.clock().now()
         visible = graph if "each" in request.GET else condense(graph, limit=CONDENSE_ABOVE)
         # A diagram of a partially loaded graph would be misleading.
         diagram = None if graph.is_truncated else draw(visible, now)

@@ -11,6 +11,7 @@ from django.db import connections
 from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_belay._api.formatting import DisplayCount
+from django_belay._api.timezones import to_utc
 from django_belay.admin.job_query import load_sql, read_rows
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.fields import EARLIEST, LATEST
@@ -88,7 +89,9 @@ def _read_from_indexes(using: str, state: str, before: Position, limit: int) -> 
         "max_finished": MAX_COUNTED_FINISHED,
     }
     rows: list[Any] = list(Job.objects.using(using).raw(load_sql("list_workflows"), params))
-    workflows = {row.workflow_id: ListedWorkflow(Position(row.inserted_at, row.workflow_id)) for row in rows}
+    workflows = {
+        row.workflow_id: ListedWorkflow(Position(to_utc(row.inserted_at), row.workflow_id)) for row in rows
+    }
     unfinished = {row.workflow_id for row in rows if row.state in INCOMPLETE}
     for row in rows:
         workflow = workflows[row.workflow_id]
@@ -132,7 +135,7 @@ def _read_by_grouping(jobs: QuerySet[Any], state: str, before: Position, limit: 
         .order_by("-newest", "-workflow_id")
     )
     workflows = {
-        row["workflow_id"]: ListedWorkflow(Position(row["newest"], row["workflow_id"]))
+        row["workflow_id"]: ListedWorkflow(Position(to_utc(row["newest"]), row["workflow_id"]))
         for row in positions[:limit]
     }
     groups = _filter_members(members, list(workflows)).values("workflow_id", "state")

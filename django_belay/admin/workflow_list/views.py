@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
-from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import pgettext_lazy
 
+from django_belay import conf
 from django_belay._api.formatting import DisplayCount
+from django_belay._api.timezones import to_utc
 from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.formatting import HTML, state_badge, time_tag
 from django_belay.admin.payload import sanitize
@@ -20,7 +21,7 @@ from django_belay.admin.urls import jobs_url, link, page_url
 from django_belay.contract.state import TERMINAL
 from django_belay.explanation.headlines import Headline, read_headlines
 from django_belay.explanation.states import get_urgency
-from django_belay.explanation.times import format_relative, get_now
+from django_belay.explanation.times import format_relative
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import Job, ReadOnlyModel
 
@@ -44,7 +45,7 @@ class WorkflowListAdmin(PageAdmin):
 
     def page_view(self, request: HttpRequest) -> HttpResponse:
         self.require_view_permission(request)
-        state, before, now = request.GET.get("state", ""), _parse_position(request), get_now()
+        state, before, now = request.GET.get("state", ""), _parse_position(request), conf.clock().now()
         if state not in FILTERS:
             raise BadRequest("The state must be 'unfinished' or 'failed'.")
         jobs = self.admin_site.get_model_admin(Job).get_queryset(request)
@@ -75,14 +76,12 @@ def _parse_position(request: HttpRequest) -> Position:
         return Position()
     workflow_id = request.GET.get("id", "")
     try:
-        before = datetime.fromisoformat(request.GET["before"])
+        before = to_utc(datetime.fromisoformat(request.GET["before"]))
     except ValueError:
         raise BadRequest("The page is invalid.") from None
-    if timezone.is_naive(before):
-        before = timezone.make_aware(before, timezone.get_default_timezone())
     if "\0" in workflow_id or not EARLIEST <= before <= LATEST:
         raise BadRequest("The page is invalid.")
-    return Position(before.astimezone(UTC), workflow_id)
+    return Position(before, workflow_id)
 
 
 def _get_awaited_ids(workflow: ListedWorkflow) -> list[int]:

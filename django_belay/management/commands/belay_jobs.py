@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 from django.utils import translation
 
-from django_belay import bulk, client, failures
+from django_belay import bulk, client, conf, failures
 from django_belay._api import control
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import prepare_fork
@@ -26,7 +26,6 @@ from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, 
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
-from django_belay.explanation.times import get_now
 from django_belay.handles import JobHandle
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
@@ -328,7 +327,7 @@ def _find_old_calls(
     """Return the unanswered calls with old idempotency keys that the action may repeat, by job ID."""
     if not isinstance(action, Retry | Unfreeze):
         return {}
-    now, ids = get_now(), _list_ids(options)
+    now, ids = conf.clock().now(), _list_ids(options)
     children = isinstance(action, Unfreeze) or options["children"]
     with suppress(BelayError):  # A warning must not stop the action.
         for criteria in () if options["ids"] else filters:

@@ -10,9 +10,8 @@ from django.core.management import call_command
 from django.db import connections
 from django.test.utils import CaptureQueriesContext
 
-from django_belay import client, current_step, job, step
+from django_belay import client, conf, current_step, job, step
 from django_belay.explanation.old_keys import find_old_calls
-from django_belay.explanation.times import get_now
 from django_belay.failures import stored_jobs
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain
@@ -142,5 +141,5 @@ def test_jobs_share_their_queries(clock):
     clock.advance(LATE)
     wait_for_index()
     with CaptureQueriesContext(connections[stored_jobs().db]) as queries:
-        found = find_old_calls(stored_jobs(), ids, get_now())
+        found = find_old_calls(stored_jobs(), ids, conf.clock().now())
     assert (found, len(queries)) == ({job_id: ["charge#1"] for job_id in ids}, 1)
