@@ -65,6 +65,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="postgres",
         help="the storage backend of the Django project under test",
     )
+    add(
+        "--belay-project",
+        choices=("modern", "older"),
+        default="modern",
+        help="the kind of Django project under test: see tests/older/__init__.py",
+    )
     add("--belay-owner", choices=("on", "off"), default="on", help="off: API tests open the journal per call")
     add("--belay-wakeups", choices=("on", "off"), default="on", help="off: workers rely on polling alone")
 
@@ -74,6 +80,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.import_plugin("django_belay.testing.plugin")
     if config.getoption("--belay-storage") != os.environ.get("BELAY_TEST_STORAGE", "postgres"):
         raise pytest.UsageError("Write --belay-storage=journal with '=': the settings read it from sys.argv.")
+    if config.getoption("--belay-project") != os.environ.get("BELAY_TEST_PROJECT", "modern"):
+        raise pytest.UsageError("Write --belay-project=older with '=': the settings read it from sys.argv.")
+    if config.getoption("--belay-project") == "older":
+        config.pluginmanager.import_plugin("tests.older.plugin")
     if config.getoption("--require-vectors"):
         for name in VECTOR_SETS:
             if not (VECTORS / name).is_dir():

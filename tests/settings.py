@@ -20,6 +20,8 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 # Settings are loaded before pytest parses its options. Subprocesses inherit the variable.
 if "--belay-storage=journal" in sys.argv:
     os.environ["BELAY_TEST_STORAGE"] = "journal"
+if "--belay-project=older" in sys.argv:
+    os.environ["BELAY_TEST_PROJECT"] = "older"
 DATABASES: dict[str, dict[str, object]] = {
     "default": {"ENGINE": "django.db.backends.postgresql", "NAME": "belay"}
 }
@@ -91,3 +93,11 @@ if django.VERSION >= (6, 0) or importlib.util.find_spec("django_tasks"):
             "QUEUES": ["default", "mail", "work"],
         }
     }
+if os.environ.get("BELAY_TEST_PROJECT") == "older":  # See tests/older/__init__.py.
+    USE_TZ = False
+    TIME_ZONE = "America/New_York"
+    LANGUAGE_CODE = "de"
+    DATABASES["default"]["ATOMIC_REQUESTS"] = True
+    INSTALLED_APPS.append("tests.older")
+    AUTH_USER_MODEL = "older.User"
+    ROOT_URLCONF = "tests.older.urls"

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime
 from typing import Any
 
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import Permission
 from django.contrib.messages import get_messages
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from tests.app import jobs
 from tests.integration.manual_worker import run as finish_next
 from tests.integration.manual_worker import storage
+from tests.project_kind import User
 
 
 def act(client: Client, action: str, **data: Any) -> Any:
@@ -76,7 +77,7 @@ def user_with(*codenames: str, name: str = "staff") -> Client:
 def insert(**fields: Any) -> int:
     """Insert a job directly into storage and return its ID."""
     job = NewJob(**{"kind": "belay_testapp.echo", "input": {"value": 1}, **fields})
-    (inserted,) = storage().insert_jobs([job], now=timezone.now())
+    (inserted,) = storage().insert_jobs([job], now=datetime.now(UTC))
     return inserted.job_id
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -13,7 +13,6 @@ from django.db import connection, connections
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay.admin import job_query
@@ -209,7 +208,7 @@ def test_jobs_that_become_ready_after_selection_are_excluded(admin_client: Clien
     waiting = insert()
     wait_for_index()
     page = act(admin_client, "cancel", query="state=ready")
-    ack(claimed, Retried(ready_at=timezone.now(), error={"error": "busy"}))
+    ack(claimed, Retried(ready_at=datetime.now(UTC), error={"error": "busy"}))
     wait_for_index()
     assert confirm(admin_client, "cancel", page) == ["1 job was cancelled."]
     assert states([running_now, waiting]) == ["ready", "cancelled"]
@@ -218,13 +217,13 @@ def test_jobs_that_become_ready_after_selection_are_excluded(admin_client: Clien
 @pytest.mark.postgres  # The test relies on PostgreSQL's pruning.
 def test_search_for_pruned_key_does_not_fall_back_to_kind(admin_client: Client) -> None:
     others = fail_all(2)
-    old = timezone.now() - timedelta(days=2)
+    old = datetime.now(UTC) - timedelta(days=2)
     storage().insert_jobs([NewJob(kind="k", unique_key="belay_testapp.echo")], now=old)
     storage().ack(Ack(lease=Lease.from_job(*claim(now=old)), outcome=FAILED), now=old)
     wait_for_index()
     page = act(admin_client, "erase", query="q=belay_testapp.echo")
     assert "Erase the payload of 1 job" in page_text(page)
-    assert storage().prune_jobs({"failed": timedelta(days=1)}, now=timezone.now()) == 1
+    assert storage().prune_jobs({"failed": timedelta(days=1)}, now=datetime.now(UTC)) == 1
     wait_for_index()
     assert confirm(admin_client, "erase", page)[0] == "The payloads of 0 jobs were erased."
     assert [belay.get_row(job_id).input for job_id in others] == [{"value": 0}, {"value": 1}]
@@ -290,7 +289,7 @@ def insert_chain(length: int, *, ignore: tuple[str, ...] = (), ascending_ids: bo
         )
         for n in order
     ]
-    ids = [inserted.job_id for inserted in storage().insert_jobs(members, now=timezone.now())]
+    ids = [inserted.job_id for inserted in storage().insert_jobs(members, now=datetime.now(UTC))]
     return ids if ascending_ids else ids[::-1]
 
 

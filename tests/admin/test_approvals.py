@@ -26,10 +26,11 @@ from django_belay.testing import drain
 from tests.admin.helpers import act, insert, page_text, signed_state, user_with
 from tests.app import jobs
 from tests.integration.manual_worker import park
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
-URL = "/admin/belay/approval/"
+URL = f"{ADMIN}belay/approval/"
 
 
 class RefundForm(forms.Form):

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import User
 from django.db import connection, connections
 from django.test import Client, RequestFactory
 from django.test.utils import CaptureQueriesContext
@@ -28,6 +27,7 @@ from django_belay.models import Job
 from django_belay.testing import drain
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.manual_worker import ack, claim, park, run, storage
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 
@@ -60,7 +60,7 @@ def link(page: str, text: str) -> str | None:
 
 def insert(*rows: dict[str, Any], ago: timedelta = timedelta()) -> list[int]:
     """Insert jobs directly into storage and return their IDs."""
-    now = timezone.now() - ago
+    now = datetime.now(UTC) - ago
     new_jobs = [NewJob(**{"kind": "shop.send", "queue": "mail", "input": {}, **row}) for row in rows]
     return [inserted.job_id for inserted in storage().insert_jobs(new_jobs, now=now)]
 
@@ -68,7 +68,7 @@ def insert(*rows: dict[str, Any], ago: timedelta = timedelta()) -> list[int]:
 @pytest.fixture
 def sample_jobs() -> dict[str, int]:
     """The IDs of a variety of jobs, by nickname."""
-    now = timezone.now()
+    now = datetime.now(UTC)
     rows = {
         "failed": {"kind": "a.first", "queue": "failing"},
         "retried": {"kind": "a.first", "queue": "busy", "input": {"order": {"id": 42}, "text": "x y"}},
@@ -152,7 +152,7 @@ def sample_jobs() -> dict[str, int]:
     ],
 )
 def test_filters_and_search(get_list: GetList, sample_jobs: dict[str, int], query: str, names: str) -> None:
-    today = timezone.localdate()
+    today = timezone.localdate(datetime.now(UTC))
     query = query.format(yesterday=today - timedelta(days=1), tomorrow=today + timedelta(days=1))
     job_ids = ids(get_list(f"?{query}"))
     assert job_ids == sorted(job_ids, reverse=True)
@@ -163,7 +163,7 @@ def test_filters_and_search(get_list: GetList, sample_jobs: dict[str, int], quer
 def test_overview_links_to_waits_past_their_deadline(get_list: GetList, admin_client: Client) -> None:
     expired, _ = insert({}, {})
     for waiting, hours in zip(claim("mail", take=2), (-1, 1), strict=True):
-        deadline = timezone.now() + timedelta(hours=hours)
+        deadline = datetime.now(UTC) + timedelta(hours=hours)
         ack(waiting, Awaiting(scope="s", name="paid", read_scopes=("s",), deadline=deadline))
     page = admin_client.get(reverse("admin:belay_overview")).content.decode()
     assert "1 job is due, but no workers are running." in page
@@ -322,7 +322,7 @@ def test_names_and_errors_are_escaped(get_list: GetList) -> None:
     bad = '<script>alert("x")</script>'
     insert(
         {"kind": bad, "queue": bad, "workflow_id": bad, "wf_name": bad},
-        {"cron_name": bad, "cron_slot": timezone.now(), "queue": bad},
+        {"cron_name": bad, "cron_slot": datetime.now(UTC), "queue": bad},
     )
     for _ in range(2):
         run(Failed(error={"error": bad, "type": bad}), bad)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import approvals, client, job
 from django_belay.admin.actions import decisions
@@ -56,7 +55,7 @@ def test_each_page_describes_its_own_row(admin_client: Client, first: client.Job
     assert "Latest continuation" not in page_text(page)
 
     first.cancel()
-    storage().prune_jobs({"cancelled": timedelta(0)}, now=timezone.now() + timedelta(days=1))
+    storage().prune_jobs({"cancelled": timedelta(0)}, now=datetime.now(UTC) + timedelta(days=1))
     wait_for_index()
     assert read_badge(admin_client.get(url)) == "continued"
 

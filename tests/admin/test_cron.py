@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +13,6 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.messages import get_messages
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay import schedules
@@ -25,6 +25,7 @@ from django_belay.storage.base import CronRow
 from django_belay.testing import override_belay
 from tests.admin.helpers import page_text, user_with
 from tests.integration.manual_worker import storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
@@ -172,7 +173,7 @@ def test_run_pause_resume_and_delete(admin_client: Client) -> None:
     save(admin_client, ADD, **ENTRY)
     message = run_action(admin_client, "run")
     (job,) = belay.list_jobs()
-    assert f"/admin/belay/job/{job.id}/change/" in message
+    assert f"{ADMIN}belay/job/{job.id}/change/" in message
     assert run_action(admin_client, "pause") == "Schedule paused."
     assert schedules.get("digest").paused
     assert run_action(admin_client, "resume") == "Schedule resumed."
@@ -256,7 +257,7 @@ def test_hidden_input_is_not_reused_for_another_job(admin_client: Client) -> Non
 def test_malformed_schedule_is_shown_as_invalid(admin_client: Client) -> None:
     hostile = "<script>alert(1)</script>"
     row = CronRow(name=hostile, expression="never", kind=hostile, input={}, opts=[1])  # type: ignore[arg-type]
-    storage().put_cron(row, now=timezone.now())
+    storage().put_cron(row, now=datetime.now(UTC))
     wait_for_index()
     listing = admin_client.get(reverse("admin:belay_cron_changelist"))
     (url,) = re.findall(r'<th scope="row"><a href="([^"]*)"', listing.content.decode())

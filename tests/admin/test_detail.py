@@ -9,7 +9,6 @@ from html import unescape
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client
 from django.urls import reverse
@@ -27,6 +26,7 @@ from tests.admin.helpers import user_with
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, park, run, storage
 from tests.integration.poison import insert_job
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 

@@ -21,10 +21,11 @@ from django_belay.registry import registry
 from django_belay.testing import drain
 from tests.admin.helpers import page_text, user_with
 from tests.app import tasks
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
-URL = "/admin/belay/job/add/"
+URL = f"{ADMIN}belay/job/add/"
 OrderId = NewType("OrderId", int)
 received: list[Any] = []
 
@@ -171,7 +172,7 @@ def test_job_receives_typed_arguments(admin_client: Client) -> None:
     assert "Large parcel" in text
     page = submit(admin_client, "typed", TYPED)
     [row] = client.list_jobs()
-    assert page.redirect_chain == [(f"/admin/belay/job/{row.id}/change/", 302)]
+    assert page.redirect_chain == [(f"{ADMIN}belay/job/{row.id}/change/", 302)]
     drain()
     assert repr(received) == repr([{name: value for name, (_text, value) in VALUES.items()}])
     entry = LogEntry.objects.get()
@@ -264,7 +265,7 @@ def test_existing_job_is_reported(admin_client: Client, kind: str, text: str) ->
     job_id = client.enqueue_job(f"manual.{kind}").id
     page = submit(admin_client, kind)
     assert text in page_text(page)
-    assert page.redirect_chain == [(f"/admin/belay/job/{job_id}/change/", 302)]
+    assert page.redirect_chain == [(f"{ADMIN}belay/job/{job_id}/change/", 302)]
     assert LogEntry.objects.exists() == (kind == "debounced")
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from tests.integration.poison import execute, insert_job
 
@@ -24,7 +25,7 @@ def test_names_are_escaped_on_every_page(admin_client: Client) -> None:
     insert_job(**texts, wf_name=HOSTILE + "2", wf_deps=[HOSTILE], state="held", parent_id=parent)
     execute("INSERT INTO belay_queues (name, opts) VALUES (%s, '{}')", HOSTILE)
     execute("INSERT INTO belay_crons (name, expression, worker) VALUES (%s, %s, %s)", *[HOSTILE] * 3)
-    now = timezone.now()
+    now = datetime.now(UTC)
     execute("INSERT INTO belay_x_nodes VALUES (%s, %s, %s, %s, %s, '[]')", HOSTILE, HOSTILE, now, now, now)
     pages = [
         (reverse("admin:belay_overview"), {}),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import smtplib
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from html import unescape
 from io import StringIO
 from typing import Any
@@ -18,7 +18,6 @@ from django.db import OperationalError, connection, transaction
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
-from django.utils import timezone
 from prometheus_client import CollectorRegistry
 
 from django_belay import client as belay
@@ -121,7 +120,7 @@ def test_overview_stats_and_metrics_report_retrying_jobs(viewer: Client) -> None
 
 
 def test_jobs_are_grouped_by_exception_and_line_of_project_code() -> None:
-    start = timezone.now()
+    start = datetime.now(UTC)
     fail("smtp", 2)
     [latest] = fail("smtp", for_good=False)
     fail("key", 2)
@@ -130,14 +129,14 @@ def test_jobs_are_grouped_by_exception_and_line_of_project_code() -> None:
     assert (smtp.kind, smtp.exception) == ("failures.send", "smtplib.SMTPServerDisconnected")
     assert (smtp.failed, smtp.retrying, smtp.sample_id) == (2, 1, latest)
     assert re.fullmatch(r"tests\.admin\.test_failures:\d+ in send", smtp.location)
-    assert start <= smtp.first_seen < smtp.last_seen <= timezone.now()
+    assert start <= smtp.first_seen < smtp.last_seen <= datetime.now(UTC)
     assert [(group.exception, group.failed) for group in (key, other)] == [("KeyError", 2), ("KeyError", 1)]
     assert key.location != other.location
     assert failures.group_failures(queue="mail").groups == []
 
 
 def test_first_seen_is_the_first_attempt_with_that_exception() -> None:
-    now = timezone.now()
+    now = datetime.now(UTC)
     insert()
     run(Retried(ready_at=now, error={"type": "OSError", "at": iso(now - timedelta(hours=2))}))
     run(Failed(error={"type": "OSError", "at": iso(now)}))
@@ -312,7 +311,7 @@ def test_search_selects_whole_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_trend_covers_only_the_time_whose_failures_were_read(monkeypatch: pytest.MonkeyPatch) -> None:
     for hours in (30, 23.5, 2.5, 2.5, -0.01):
-        fail_with(at=iso(timezone.now() - timedelta(hours=hours)))
+        fail_with(at=iso(datetime.now(UTC) - timedelta(hours=hours)))
     found = failures.group_failures()
     assert (found.period, found.groups[0].trend) == (timedelta(hours=24), [1, *[0] * 20, 2, 0, 1])
     monkeypatch.setattr(failures, "MAX_JOBS", 2)

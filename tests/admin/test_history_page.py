@@ -19,10 +19,11 @@ from django_belay.engine.rollups import StoringRecorder
 from django_belay.testing.clock import SimClock
 from tests.admin.helpers import page_text, user_with
 from tests.integration.manual_worker import storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
-URL = "/admin/belay/history/"
+URL = f"{ADMIN}belay/history/"
 NOW = datetime(2030, 3, 11, 12, 20, 30, tzinfo=UTC)
 
 

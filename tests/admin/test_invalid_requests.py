@@ -13,10 +13,11 @@ from django_belay.inspection.waiting import wait_for_index
 from tests.admin.helpers import act, page_text, signed_state
 from tests.admin.test_changelist import ids, insert
 from tests.app import jobs
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
-LIST_URL = "/admin/belay/job/"
+LIST_URL = f"{ADMIN}belay/job/"
 OUT_OF_RANGE_ID = 2**63
 DIGITS = "9" * 5_000
 
@@ -97,7 +98,7 @@ def test_value_name_with_nul_is_not_found(admin_client: Client, of: str) -> None
 
 @pytest.mark.parametrize("model", ["queue", "cron"])
 def test_history_of_name_with_nul_redirects(admin_client: Client, model: str) -> None:
-    assert admin_client.get(f"/admin/belay/{model}/{quote('a' + chr(0))}/history/").status_code == 302
+    assert admin_client.get(f"{ADMIN}belay/{model}/{quote('a' + chr(0))}/history/").status_code == 302
 
 
 @pytest.mark.parametrize(

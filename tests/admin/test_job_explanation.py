@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import md5
 from unittest import mock
 
 import pytest
 from django.db import connections, router
 from django.test.utils import CaptureQueriesContext
-from django.utils import timezone
 
 from django_belay import Workflow, approvals, client, conf, job, step
 from django_belay.admin.error_display import get_cause
@@ -29,6 +28,7 @@ from tests.admin.test_repair import buttons, calls, fork_points, job_page, resea
 from tests.admin.test_timeline import read_timeline
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
@@ -330,7 +330,7 @@ def test_compensations(admin_client):
     assert in_order(read(admin_client, job_id), "Cleanup job", "succeeded Completed compensations release ×2")
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Continue after compensations", "Fork from reserve"], False)
-    storage().prune_jobs({"succeeded": timedelta(0)}, now=timezone.now() + timedelta(days=1))
+    storage().prune_jobs({"succeeded": timedelta(0)}, now=datetime.now(UTC) + timedelta(days=1))
     assert "Compensations release ×2" in read(admin_client, job_id)
 
 
@@ -430,7 +430,7 @@ def test_failed_children_are_folded_and_lead(admin_client):
 def test_job_is_labelled_ready_only_once_it_is_due(viewer, belay_clock, wait, label):
     job_id = start(waiting, wait)
     for expected in label, "ready":
-        for page in job_page(viewer, job_id), viewer.get("/admin/belay/job/", {"state": "ready"}):
+        for page in job_page(viewer, job_id), viewer.get(f"{ADMIN}belay/job/", {"state": "ready"}):
             assert list_badges(page) == [expected]
         belay_clock.advance(7200)
 
@@ -461,7 +461,7 @@ def sleepers(ctx) -> None:
 
 def test_sleeping_children_and_dependencies_are_labelled(viewer, belay_clock):
     job_id = start(sleepers)
-    page, tree = job_page(viewer, job_id), viewer.get(f"/admin/belay/job/{job_id}/tree/")
+    page, tree = job_page(viewer, job_id), viewer.get(f"{ADMIN}belay/job/{job_id}/tree/")
     assert in_order(page_text(page), "Waiting for 2 of 2 child jobs", "2 sleeping")
     assert set(list_badges(page)) == set(list_badges(tree)) == {"awaiting", "sleeping"}
     assert [box.note for box in tree.context["diagram"].boxes] == ["awaiting", "sleeping", "sleeping"]
@@ -473,7 +473,7 @@ def test_sleeping_children_and_dependencies_are_labelled(viewer, belay_clock):
     drain()
     [held] = client.list_jobs(states=["held"])
     assert "Waiting for 1 dependency to finish. nap sleeping" in read(viewer, held.id)
-    assert set(list_badges(viewer.get("/admin/belay/job/workflow/", {"id": workflow_id}))) == {
+    assert set(list_badges(viewer.get(f"{ADMIN}belay/job/workflow/", {"id": workflow_id}))) == {
         "held",
         "sleeping",
     }

@@ -25,6 +25,7 @@ from django_belay.testing import drain
 from tests.admin.helpers import user_with
 from tests.app import jobs, tasks
 from tests.integration.manual_worker import claim, storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 logger = logging.getLogger("shop.stock")
@@ -50,7 +51,7 @@ def show(job_id, *options):
 
 def get_page(user, job_id, view="change"):
     wait_for_index()
-    return user.get(f"/admin/belay/job/{job_id}/{view}/").content.decode()
+    return user.get(f"{ADMIN}belay/job/{job_id}/{view}/").content.decode()
 
 
 @step

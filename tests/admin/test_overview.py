@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from html import unescape
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import conf, queues
 from django_belay.client import stats
@@ -26,6 +24,7 @@ from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing import drain
 from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 
@@ -60,7 +59,7 @@ def get_table(client: Client, section: str) -> dict[str, dict[str, str]]:
 
 def send_heartbeat(**options: Any) -> None:
     """Record a worker process's heartbeat. The process is healthy unless ``options`` override its fields."""
-    now = timezone.now()
+    now = datetime.now(UTC)
     stats = {"queues": {"default": 10, "mail": 5, "ai": 5}, "running": 0, "free": 100}
     node = {"incarnation": "web-1:1", "node": "web-1", "started_at": now - timedelta(hours=1)}
     storage().heartbeat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": stats, **options}))
@@ -94,7 +93,7 @@ def test_only_jobs_that_are_not_due_share_the_lower_limit(
     viewer: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_belay.problems.metrics.WAITING_TOTAL", 1_000)
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().insert_jobs(
         [NewJob(kind="k", ready_at=now + timedelta(days=1)), NewJob(kind="k")] * 1_001, now=now
     )
@@ -115,7 +114,7 @@ def test_queues_are_listed_worst_first(viewer: Client) -> None:
     send_heartbeat(facts={"queues": {"busy": 5, "slow": 5}})
     for queue, minutes in (("busy", 0), ("slow", 2), ("unserved", 60), ("finished", 0)):
         storage().insert_jobs(
-            [NewJob(kind="k", queue=queue)], now=timezone.now() - timedelta(minutes=minutes)
+            [NewJob(kind="k", queue=queue)], now=datetime.now(UTC) - timedelta(minutes=minutes)
         )
     run(Succeeded(b"null"), "finished")
     table = get_table(viewer, "queues")
@@ -137,7 +136,7 @@ def test_further_queues_are_shown_on_request(viewer: Client, monkeypatch: pytest
 
 def test_stuck_worker_is_first_and_not_shown_as_idle(viewer: Client) -> None:
     send_heartbeat()
-    send_heartbeat(incarnation="web-2:1", claimed_at=timezone.now() - timedelta(hours=1))
+    send_heartbeat(incarnation="web-2:1", claimed_at=datetime.now(UTC) - timedelta(hours=1))
     rows = [
         (row["State"], row["Running"], row["Free slots"]) for row in get_table(viewer, "workers").values()
     ]
@@ -169,7 +168,7 @@ def test_free_slots_respect_pauses_and_shared_limits(viewer: Client) -> None:
     for node in ("web-1", "web-2"):
         send_heartbeat(incarnation=f"{node}:1", node=node, facts={"queues": {"a": 10, "b": 10}, "free": 100})
     queues.put("a", global_limit=7)
-    storage().insert_jobs([NewJob(kind="k", queue="a")], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k", queue="a")], now=datetime.now(UTC))
     claim("a", take=1)
     assert get_free_slots(viewer) == [13, 13]
     queues.pause("b", node="web-2")
@@ -187,15 +186,15 @@ def test_free_slots_count_a_shared_rate_limit_once(viewer: Client) -> None:
 
 def test_queue_has_no_slots_that_other_queues_occupy(viewer: Client) -> None:
     send_heartbeat(facts={"queues": {"a": 10, "b": 10}, "free": 0, "running_by_queue": {"b": 4}})
-    storage().insert_jobs([NewJob(kind="k", queue="a")], now=timezone.now() - timedelta(hours=1))
+    storage().insert_jobs([NewJob(kind="k", queue="a")], now=datetime.now(UTC) - timedelta(hours=1))
     assert any("all worker slots are busy" in alert for alert in get_alerts(viewer))
-    storage().insert_jobs([NewJob(kind="k", queue="b")], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k", queue="b")], now=datetime.now(UTC))
     assert get_table(viewer, "queues")["b"]["Limits"] == "Slots in use: 0 of 4"
 
 
 def test_worker_of_an_earlier_release_has_all_the_slots_of_its_queues(viewer: Client) -> None:
     send_heartbeat(facts={"queues": {"a": 10}, "running": 8, "free": 4})
-    storage().insert_jobs([NewJob(kind="k", queue="a")], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k", queue="a")], now=datetime.now(UTC))
     assert get_table(viewer, "queues")["a"]["Limits"] == "Slots in use: 0 of 10"
 
 
@@ -208,7 +207,7 @@ def test_refresh_returns_only_a_fragment(viewer: Client) -> None:
 
 def test_stored_names_are_escaped(viewer: Client) -> None:
     hostile = '"><script>alert(1)</script>&state'
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().insert_jobs([NewJob(kind=hostile, queue=hostile)], now=now)
     storage().put_cron(CronRow(name=hostile, expression="@daily", kind=hostile, input={}, opts={}), now=now)
     send_heartbeat(incarnation=hostile, claimed_at=now - timedelta(hours=1))
@@ -221,7 +220,7 @@ def test_stored_names_are_escaped(viewer: Client) -> None:
 def test_malformed_rows_are_tolerated(viewer: Client) -> None:
     send_heartbeat(facts=[1], incarnation="odd:1")
     send_heartbeat(facts={"queues": ["a"], "stuck": "many"}, incarnation="odd:2")
-    storage().put_queue("odd", {"limit": "much", "colour": 1}, now=timezone.now())
+    storage().put_queue("odd", {"limit": "much", "colour": 1}, now=datetime.now(UTC))
     assert "invalid options" in read(viewer)
 
 
@@ -234,7 +233,7 @@ def test_overview_query_count_is_constant(viewer: Client) -> None:
         return len(queries)
 
     def fill(names: range) -> None:
-        now = timezone.now()
+        now = datetime.now(UTC)
         for number in names:
             storage().insert_jobs([NewJob(kind="k", queue=f"q{number}")], now=now)
             rate = {"rate": {"allowed": 5, "period": 60}}
@@ -269,7 +268,7 @@ def test_failures_link_to_their_kind(viewer: Client) -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_overview_without_use_tz(viewer: Client, settings: Any) -> None:
-    before = timezone.now() - timedelta(minutes=10)
+    before = datetime.now(UTC) - timedelta(minutes=10)
     storage().insert_jobs([NewJob(kind="k")], now=before)
     claim(now=before)
     settings.USE_TZ = False
@@ -297,7 +296,9 @@ def test_usage_of_a_strict_rate_limit(viewer: Client, per_key: bool, usage: str)
     rate = {"allowed": 2, "period": 3600, "strict": True, "per_key": per_key}
     queues.put("default", rate=rate, partition=("meta", "tenant"))
     for tenant in "aaab":
-        jobs.echo.using(meta={"tenant": tenant}, run_after=timezone.now() - timedelta(minutes=20)).enqueue(1)
+        jobs.echo.using(meta={"tenant": tenant}, run_after=datetime.now(UTC) - timedelta(minutes=20)).enqueue(
+            1
+        )
     assert len(drain()) == 2 + per_key
     send_heartbeat()
     assert usage in read(viewer)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime
 from html import unescape
 
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
-from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay.contract.outcome import Cancelled, Failed
@@ -21,6 +20,7 @@ from django_belay.storage.base import CronRow
 from tests.admin.helpers import run_action, user_with
 from tests.admin.test_changelist import insert
 from tests.integration.manual_worker import ack, claim, run, storage
+from tests.project_kind import User
 
 pytestmark = [pytest.mark.django_db, pytest.mark.every_case]
 
@@ -46,7 +46,7 @@ def test_schedule_error_does_not_leak_payload() -> None:
         input={"value": 1},
         opts={"meta": ["a value to hide"]},  # Invalid, because meta must be an object.
     )
-    storage().put_cron(row, now=timezone.now())
+    storage().put_cron(row, now=datetime.now(UTC))
     wait_for_index()
     viewer = user_with("view_cron", "view_job")
     for page in (
@@ -61,7 +61,7 @@ def test_schedule_error_does_not_leak_payload() -> None:
 
 def test_full_signal_link_quotes_scope_and_name(admin_client: Client) -> None:
     job_id = insert({"workflow_id": "night run 100%", "wf_name": "a"})[0]
-    storage().put_signal("wf:night run 100%", "go now", "x" * 10_000, now=timezone.now())
+    storage().put_signal("wf:night run 100%", "go now", "x" * 10_000, now=datetime.now(UTC))
     wait_for_index()
     page = admin_client.get(reverse("admin:belay_job_change", args=[job_id])).content.decode()
     match = re.search(r'href="([^"]*of=signal[^"]*)"', page)

@@ -17,6 +17,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
 from tests.admin.helpers import button_labels, page_text, user_with
 from tests.integration.manual_worker import storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
@@ -156,15 +157,15 @@ def test_malformed_queue_can_be_viewed_and_fixed(admin_client: Client) -> None:
 
 
 def test_misspelt_queue_shows_a_warning(admin_client: Client) -> None:
-    assert "Did you mean “mail”?" in page_text(admin_client.get("/admin/belay/queue/mial/change/"))
+    assert "Did you mean “mail”?" in page_text(admin_client.get(f"{ADMIN}belay/queue/mial/change/"))
     assert "Unknown queue" not in page_text(admin_client.get(PAGE))
 
 
 def test_pausing_does_not_change_the_source(admin_client: Client) -> None:
     queues.pause("mail")
-    assert 'data-label="Source">runtime' not in admin_client.get("/admin/belay/queue/").content.decode()
+    assert 'data-label="Source">runtime' not in admin_client.get(f"{ADMIN}belay/queue/").content.decode()
     queues.put("mail", limit=2)
-    assert 'data-label="Source">runtime' in admin_client.get("/admin/belay/queue/").content.decode()
+    assert 'data-label="Source">runtime' in admin_client.get(f"{ADMIN}belay/queue/").content.decode()
 
 
 def test_rate_flags_round_trip(admin_client: Client) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import CronRow
@@ -59,7 +60,7 @@ def test_jobs_cannot_be_edited_or_deleted(admin_client: Client) -> None:
 
 @pytest.mark.parametrize("name", ["queue", "cron"])
 def test_runtime_rows_have_pages(admin_client: Client, name: str) -> None:
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().put_queue("ai", {}, now=now)
     cron = CronRow(name="ai", expression="@daily", kind="x", input={}, opts={})
     storage().put_cron(cron, now=now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import re
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -13,7 +13,6 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
 from django.test import Client
 from django.urls import reverse
-from django.utils import timezone
 
 from django_belay import Budget, Cost, Workflow, client, job, step
 from django_belay.contract.outcome import Failed, Retried, Succeeded
@@ -75,7 +74,7 @@ def start(definition: Any, *args: Any, **options: Any) -> int:
 
 def make_retrying_job() -> int:
     job_id = jobs.echo.enqueue(1).id
-    now = timezone.now()
+    now = datetime.now(UTC)
     error = {"error": "boom", "attempt": 1, "at": now.isoformat()}
     run(Retried(ready_at=now + timedelta(hours=1), error=error))
     return job_id

@@ -7,11 +7,12 @@ from io import StringIO
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import Group, Permission, User
+from django.contrib.auth.models import Group, Permission
 from django.core.management import CommandError, call_command
 from django.db import ProgrammingError
 
 from django_belay.admin.actions.definitions import ACTIONS
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 

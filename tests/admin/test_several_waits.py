@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from django.test import Client
-from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay.contract.job import Job
@@ -33,7 +33,7 @@ def test_status_lists_everything_that_resumes_job(admin_client: Client) -> None:
     job = park_on("paid", CHILDREN_SIGNAL, MESSAGE_SIGNAL)
     assert "Waiting for its child jobs or a message or signal paid" in read(admin_client, job.id)
 
-    belay.reschedule(job.id, timezone.now())
+    belay.reschedule(job.id, datetime.now(UTC))
     page = read(admin_client, job.id)
     assert "Next deadline:" in page
     assert "$waits" not in page
@@ -52,7 +52,7 @@ def test_long_list_is_shortened_and_escaped(admin_client: Client) -> None:
 
 def test_wait_for_message_hides_its_signal(admin_client: Client) -> None:
     job = park_on(MESSAGE_SIGNAL, scope="$inbox:1")
-    storage().write_signal("$inbox:1", MESSAGE_SIGNAL, None, now=timezone.now())
+    storage().write_signal("$inbox:1", MESSAGE_SIGNAL, None, now=datetime.now(UTC))
     page = read(admin_client, job.id)
     assert "Waiting for a message." in page
     assert page.count("$inbox:1") == 1  # In the table of columns.

@@ -20,6 +20,7 @@ from django_belay.models import Cron, Job, Overview, Queue
 from tests.admin.helpers import make_failed_job, signed_state, user_with
 from tests.admin.themes import THEMES, use_theme
 from tests.app import jobs
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -89,7 +90,7 @@ def test_pages_stay_in_their_site(
 
 def test_navigation_lists_only_permitted_pages() -> None:
     client = user_with("view_queue")
-    assert navigation(client.get("/admin/belay/queue/")) == ["Queues"]
+    assert navigation(client.get(f"{ADMIN}belay/queue/")) == ["Queues"]
 
 
 def test_register_keeps_a_custom_model_admin() -> None:

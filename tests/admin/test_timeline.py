@@ -6,7 +6,6 @@ from datetime import timedelta
 
 import pytest
 from django import forms
-from django.contrib.auth.models import User
 from django.urls import reverse
 
 from django_belay import Chunk, Workflow, approvals, client, job, queues, step
@@ -19,6 +18,7 @@ from tests.admin.test_detail import in_order, read
 from tests.app import jobs
 from tests.behaviour.operations import claim_under_limits
 from tests.integration.manual_worker import claim, storage
+from tests.project_kind import User
 
 pytestmark = [pytest.mark.django_db, pytest.mark.full]
 

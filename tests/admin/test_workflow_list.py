@@ -31,10 +31,11 @@ from tests.admin.helpers import insert, page_text, user_with
 from tests.app import jobs
 from tests.behaviour.operations import make_awaiting
 from tests.integration.manual_worker import ack, claim, park, run, storage
+from tests.project_kind import ADMIN
 
 pytestmark = pytest.mark.django_db
 
-URL = "/admin/belay/workflowlist/"
+URL = f"{ADMIN}belay/workflowlist/"
 START = datetime(2025, 1, 1, tzinfo=UTC)
 FAILURE = Failed(error={"error": "boom"})
 
@@ -70,7 +71,7 @@ def test_progress_and_links(viewer: Client) -> None:
     assert "Waiting for a worker" in text
     assert "dependenc" not in text
     [row] = page.context["rows"]
-    assert 'href="/admin/belay/job/workflow/?id=a%26b"' in row["workflow"]
+    assert f'href="{ADMIN}belay/job/workflow/?id=a%26b"' in row["workflow"]
     assert [one.pk for one in viewer.get(row["states"][0][2]).context["cl"].result_list] == [failed.id]
 
 
@@ -211,7 +212,7 @@ def test_waits_are_explained_in_a_fixed_number_of_queries(
 
 def assert_list_and_page_say(viewer: Client, sentence: str) -> None:
     assert sentence in page_text(viewer.get(URL))
-    assert sentence in page_text(viewer.get(f"/admin/belay/job/{Job.objects.get().pk}/change/"))
+    assert sentence in page_text(viewer.get(f"{ADMIN}belay/job/{Job.objects.get().pk}/change/"))
 
 
 def test_sleep_is_found_behind_the_steps_of_other_tasks(

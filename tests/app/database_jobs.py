@@ -4,7 +4,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from django.contrib.auth.models import Group, User
+from django.contrib.auth import get_user_model
+from django.contrib.auth.models import Group
 from django.db import (
     DatabaseError,
     IntegrityError,
@@ -15,6 +16,8 @@ from django.db import (
 )
 
 from django_belay import current_context, get_job, job, step
+
+User = get_user_model()
 
 #: The job, and its final state, result or error type, groups and events.
 TABLE = []

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
-
-from django.utils import timezone
+from datetime import UTC, datetime, timedelta
 
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Awaiting, Outcome
@@ -19,14 +17,14 @@ def storage() -> Storage:
 
 
 def claim(queue: str = "default", *, take: int = 10, now: datetime | None = None) -> list[Job]:
-    at = now or timezone.now()
+    at = now or datetime.now(UTC)
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=at + timedelta(seconds=30))
     return claim_unlimited(storage(), round_, demands=[Demand(queue=queue, take=take)], now=at).jobs
 
 
 def ack(job: Job, outcome: Outcome) -> AckResult:
     """Record the outcome of a claimed job."""
-    return storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=timezone.now())
+    return storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=datetime.now(UTC))
 
 
 def run(outcome: Outcome, queue: str = "default") -> Job:

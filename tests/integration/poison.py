@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 
 from django.db import connection
-from django.utils import timezone
 
 #: The queue that poison rows share with valid jobs.
 QUEUE = "default"
@@ -31,7 +31,7 @@ def insert_job(**columns: Any) -> int:
     """Insert a ready job of a registered kind, overriding ``columns``, and return its ID."""
     values = {
         "kind": "belay_testapp.echo", "queue": QUEUE, "state": "ready", "input": '{"value": 1}',
-        "inserted_at": timezone.now(), **columns,
+        "inserted_at": datetime.now(UTC), **columns,
     }  # fmt: skip
     names = ", ".join(values)
     return int(
@@ -47,7 +47,7 @@ def insert_job_with_step(name: str, value: bytes | None, *, seq: int = 1, **colu
     job_id = insert_job(**columns)
     execute(
         "INSERT INTO belay_steps (job_id, seq, name, value, inserted_at) VALUES (%s, %s, %s, %s, %s)",
-        job_id, seq, name, value, timezone.now(),
+        job_id, seq, name, value, datetime.now(UTC),
     )  # fmt: skip
     return job_id
 
@@ -85,7 +85,7 @@ def _parked_with_step(name: str, value: bytes) -> Callable[[], Any]:
         insert_job_with_step(name, value, state="awaiting", await_scope="odd:wait", await_name="go")
         execute(
             "INSERT INTO belay_signals (scope, name, payload, inserted_at) VALUES ('odd:wait', 'go', '1', %s)",
-            timezone.now(),
+            datetime.now(UTC),
         )
 
     return plant
@@ -96,7 +96,7 @@ def _plant_cost(amount: int) -> None:
     execute(
         "INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at) "
         "VALUES (%s, 1, 'dear', '1', %s, %s, %s)",
-        insert_job(), amount, amount, timezone.now(),
+        insert_job(), amount, amount, datetime.now(UTC),
     )  # fmt: skip
 
 
@@ -296,7 +296,7 @@ POISONS: dict[str, Callable[[], Any]] = {
     "signal with an empty workflow id": _signal("wf:", "$children", "1", LONG_AGO),
     # This uses another bucket, because a full window would correctly throttle the queue.
     "rate window is full": _table("INSERT INTO belay_rate VALUES ('resource:odd', 0, %s)", MAX_INT),
-    "rate window below zero": lambda: _rate(int(timezone.now().timestamp()) // 60 * 60, MIN_INT)(),
+    "rate window below zero": lambda: _rate(int(datetime.now(UTC).timestamp()) // 60 * 60, MIN_INT)(),
     "rate window in the far future": _rate(MAX_BIGINT, 5),
     # queues, schedules and nodes
     "queue options are a list": _queue(QUEUE, "[1]"),

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django import forms
-from django.contrib.auth.models import AnonymousUser, Group, User
+from django.contrib.auth.models import AnonymousUser, Group
 from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.http import QueryDict
@@ -25,6 +25,7 @@ from django_belay.exceptions import ApprovalNotPending, ConfigurationError, Inva
 from django_belay.jobs import job
 from django_belay.steps import patched, step
 from django_belay.testing import drain
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import threading
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
-from django.utils import timezone
 
 from django_belay import batches
 from django_belay.batches import ON_COMPLETE, Batch
@@ -169,7 +169,7 @@ def test_concurrent_acks_release_completion_job_once() -> None:
             try:
                 connection.ensure_connection()
                 barrier.wait(20)
-                storage().ack(Ack(lease=Lease.from_job(job), outcome=FAILED), now=timezone.now())
+                storage().ack(Ack(lease=Lease.from_job(job), outcome=FAILED), now=datetime.now(UTC))
             finally:
                 connections.close_all()
 

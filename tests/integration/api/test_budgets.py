@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from io import StringIO
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
-from django.utils import timezone
 
 from django_belay import Budget, Cost, bulk, client, job, step
 from django_belay.contract.job import NewJob
@@ -103,7 +103,7 @@ def test_retry_raises_the_budget_of_a_single_job() -> None:
 def test_bulk_retry_with_budget_orders_dependencies() -> None:
     last = NewJob(kind="budgets.leaf", workflow_id="w", wf_name="last", wf_deps=("first",), state="held")
     first = NewJob(kind="budgets.leaf", workflow_id="w", wf_name="first", budget_usd_micros=0)
-    storage().insert_jobs([last, first], now=timezone.now())
+    storage().insert_jobs([last, first], now=datetime.now(UTC))
     drain()
     results = bulk.retry(bulk.where(workflow_id="w"), budget=Budget(usd=2))
     assert [result.state for result in results] == ["ready", "held"]

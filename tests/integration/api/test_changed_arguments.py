@@ -6,7 +6,7 @@ from functools import cached_property
 
 import pytest
 import requests
-from django.contrib.auth.models import Group, Permission, User
+from django.contrib.auth.models import Group, Permission
 from django.contrib.contenttypes.models import ContentType
 
 from django_belay import step
@@ -14,6 +14,7 @@ from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, finish, last_error, reported, start
+from tests.project_kind import User
 
 clock, old_records = programs.clock, programs.old_records
 

@@ -12,6 +12,7 @@ from django.db import connection
 from django_belay import Budget, Cost, approvals, client, current_context, current_step, get_job, job, step
 from django_belay.exceptions import Cancel, InvalidInput, LeaseLost
 from django_belay.testing import drain, simulated_time
+from tests.project_kind import ADMIN
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
 
@@ -609,7 +610,7 @@ def test_cancelling_a_cleanup_job_abandons_the_cleanup():
 @pytest.mark.django_db(transaction=True)
 def test_admin_links_the_two_jobs(admin_client):
     cancel(handle := start(saga))
-    urls = [f"/admin/belay/job/{pk}/change/" for pk in (handle.id, cleanup_jobs()[0].id)]
+    urls = [f"{ADMIN}belay/job/{pk}/change/" for pk in (handle.id, cleanup_jobs()[0].id)]
     for url, other, label in zip(urls, reversed(urls), ("Cleanup job", "Cleanup of"), strict=True):
         page = admin_client.get(url).content.decode()
         assert label in page

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from typing import Any
 from unittest import mock
@@ -12,7 +12,6 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 from django.db import transaction
-from django.utils import timezone
 
 from django_belay import bulk, client, conf, job, queues
 from django_belay.contract.job import NewJob
@@ -36,7 +35,7 @@ def enqueue_awaiting_job() -> client.JobHandle:
 
 def test_reschedule_by_timestamp_or_duration() -> None:
     handle = jobs.echo.enqueue(1)
-    at = timezone.now() + timedelta(hours=2)
+    at = datetime.now(UTC) + timedelta(hours=2)
     assert handle.reschedule(at).done
     assert is_close_to(client.get_row(handle.id).ready_at, at)
     assert handle.reschedule(timedelta(0)).done
@@ -46,7 +45,7 @@ def test_reschedule_by_timestamp_or_duration() -> None:
 def test_reschedule_sets_timeout_of_awaiting_job() -> None:
     handle = enqueue_awaiting_job()
     assert handle.reschedule(timedelta(0)).state == "awaiting"
-    assert client.get_row(handle.id).ready_at <= timezone.now()
+    assert client.get_row(handle.id).ready_at <= datetime.now(UTC)
 
 
 def test_move() -> None:
@@ -248,7 +247,7 @@ def test_command_accepts_ids_or_filters() -> None:
     assert command("unfreeze", "--queue", "default")["done"] == 2
     assert command("move", first.id, "--to-queue", "slow", "--to-priority", 4)["done"] == 1
     assert command("reschedule", "--kind", "belay_testapp.echo", "--at", "+2h")["done"] == 2
-    assert client.get_row(second.id).ready_at > timezone.now() + timedelta(minutes=100)
+    assert client.get_row(second.id).ready_at > datetime.now(UTC) + timedelta(minutes=100)
 
 
 def test_command_dry_run() -> None:
@@ -328,7 +327,7 @@ def test_bulk_retry_orders_dependencies_across_batches() -> None:
         return NewJob(kind=kind, input={"value": 1}, workflow_id="w", wf_name=name, wf_deps=deps, state=state)  # type: ignore[arg-type]
 
     rows = [member("last", "m598"), *(member(f"m{n}") for n in range(599))]
-    ids = [inserted.job_id for inserted in storage().insert_jobs(rows, now=timezone.now())]
+    ids = [inserted.job_id for inserted in storage().insert_jobs(rows, now=datetime.now(UTC))]
     list(bulk.cancel(bulk.where(workflow_id="w")))
     assert sum(result.done for result in bulk.retry(bulk.where(workflow_id="w"))) == 600
     assert [client.get_row(ids[0]).state, client.get_row(ids[-1]).state] == ["held", "ready"]

@@ -9,7 +9,7 @@ from io import StringIO
 from tempfile import NamedTemporaryFile
 
 import pytest
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import transaction
@@ -33,6 +33,7 @@ from tests.integration.api.programs import (
     reported,
     start,
 )
+from tests.project_kind import ADMIN, User
 
 clock = programs.clock
 
@@ -167,7 +168,7 @@ def test_divergence_is_shown_in_every_place(admin_client, caplog):
     text, output = "other inputs to spawn", StringIO()
     assert caplog.text.count(text) == 1
     assert text in reported()
-    assert text in admin_client.get(f"/admin/belay/job/{handle.id}/change/").content.decode()
+    assert text in admin_client.get(f"{ADMIN}belay/job/{handle.id}/change/").content.decode()
     done.clear()  # The current code and data match again.
     with pytest.raises(SystemExit):
         call_command("belay_replay", handle.id, stdout=output)

@@ -11,7 +11,7 @@ from datetime import timedelta
 
 import pytest
 import requests
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 
 from django_belay import step
@@ -19,6 +19,7 @@ from django_belay.exceptions import LeaseLost
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy
+from tests.project_kind import User
 
 clock = programs.clock
 PROGRAMS = {}

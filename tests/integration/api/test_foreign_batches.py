@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.utils import timezone
 
 from django_belay import Batch, Chunk, Workflow, batches, client, conf, job
 from django_belay.contract.encryption import encrypt
@@ -79,7 +79,7 @@ def insert_elixir_batch(kind: str = notify.kind, input: JSON = INPUT) -> batches
         wf_deps=names,
         wf_ignore=("failed", "cancelled"),
     )
-    storage().insert_jobs([*rows, callback], now=timezone.now())
+    storage().insert_jobs([*rows, callback], now=datetime.now(UTC))
     return batches.get("b1")
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from django.utils import timezone
 
 from django_belay import AsyncJobContext, Batch, Budget, JobContext, Workflow, client, job
 from django_belay.contract.encryption import is_encrypted
@@ -105,8 +104,8 @@ def test_members_and_completion_job_take_options() -> None:
 def test_drain_does_not_advance_to_a_job_with_foreign_steps() -> None:
     foreign = parent.enqueue()
     [row] = claim()
-    storage().put_step(row.id, NewStep(name="$spawn:one", value=b"\x83j"), now=timezone.now())
-    ack(row, Snoozed(until=timezone.now()))
+    storage().put_step(row.id, NewStep(name="$spawn:one", value=b"\x83j"), now=datetime.now(UTC))
+    ack(row, Snoozed(until=datetime.now(UTC)))
     jobs.plain.using(run_after=timedelta(days=1)).enqueue(1)
     assert drain(with_scheduled=True, limit=20).counts == {"snooze": 2, "succeeded": 1}
     assert foreign.refresh().state == "ready"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from random import Random
 from typing import Any
@@ -194,7 +194,7 @@ def test_cancel_finished_job_does_nothing() -> None:
 def test_steps_and_events_are_decoded() -> None:
     job = jobs.echo.enqueue(1)
     claim()
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().put_step(job.id, NewStep(name="a", value=b"[1]", usd_micros=20_000, tokens=5), now=now)
     storage().put_step(job.id, NewStep(name="$sleep:x", value=b"0"), now=now)
     for n in range(3):
@@ -270,7 +270,7 @@ def test_list_jobs_pagination() -> None:
     assert [job.id for job in first] == ids[:1:-1]
     assert [job.id for job in client.list_jobs(queue="default", before_id=first[-1].id)] == ids[1::-1]
     assert client.list_jobs(limit=0) == []
-    assert client.list_jobs(since=timezone.now() + timedelta(minutes=1)) == []
+    assert client.list_jobs(since=datetime.now(UTC) + timedelta(minutes=1)) == []
     with pytest.raises(InvalidInput, match="awaiting"):
         client.list_jobs(states=["waiting"])  # type: ignore[list-item]
 
@@ -278,7 +278,7 @@ def test_list_jobs_pagination() -> None:
 def test_stats_count_by_queue() -> None:
     jobs.echo.enqueue(1)
     jobs.echo.using(run_after=timedelta(hours=1)).enqueue(1)
-    run(Retried(ready_at=timezone.now(), error={"error": "x"}))
+    run(Retried(ready_at=datetime.now(UTC), error={"error": "x"}))
     (queue,) = client.stats()
     assert (queue.queue, queue.ready, queue.scheduled, queue.running) == ("default", 1, 1, 0)
 

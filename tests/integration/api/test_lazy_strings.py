@@ -14,6 +14,7 @@ from django.utils.translation import gettext_lazy
 from django_belay import Chunk, Debounce, client, job, schedules, step
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.testing import drain, override_belay
+from tests.project_kind import ADMIN
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
 
@@ -44,7 +45,7 @@ def stored(handle):
 def test_arguments():
     free = {YES: (format_lazy("{}!", YES), reverse_lazy("admin:index"))}
     assert stored(typed.enqueue(YES, Label(YES), YES, free))[0] == {
-        "text": "Ja", "label": {"text": "Ja"}, "either": "Ja", "free": {"Ja": ["Ja!", "/admin/"]},
+        "text": "Ja", "label": {"text": "Ja"}, "either": "Ja", "free": {"Ja": ["Ja!", ADMIN]},
     }  # fmt: skip
     for kind in ("lazy.typed", "MyApp.Mailer"):
         assert stored(client.enqueue_job(kind, {"text": YES}))[0] == {"text": "Ja"}

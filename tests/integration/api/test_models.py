@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from io import StringIO
 from pathlib import Path
@@ -14,7 +14,6 @@ from django.core.management import call_command
 from django.db import connection, connections
 from django.db.models import Max
 from django.template import Context, Template
-from django.utils import timezone
 
 from django_belay import models
 from django_belay.contract.envelope import Opaque
@@ -99,7 +98,7 @@ def test_queryset_filters() -> None:
     assert Job.objects.incomplete().count() == 4
     assert Job.objects.finished().count() == 3
     assert Job.objects.for_kind(jobs.send_receipt).for_queue("mail").get().pk == later.id
-    assert Job.objects.scheduled(timezone.now() + timedelta(hours=2)).count() == 0
+    assert Job.objects.scheduled(datetime.now(UTC) + timedelta(hours=2)).count() == 0
     assert Job.objects.in_workflow("w").count() == 0
     assert Job.objects.children_of(ready.id).count() == 0
 

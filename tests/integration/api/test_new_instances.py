@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group
 from django.core.files.base import ContentFile
 from django.core.files.storage import InMemoryStorage
 from django.db import connection, models, transaction
@@ -20,6 +20,7 @@ from django_belay.engine.durable.calls import step_call
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
+from tests.project_kind import User
 
 clock = programs.clock
 pytestmark = pytest.mark.slow

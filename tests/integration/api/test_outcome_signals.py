@@ -1,12 +1,11 @@
 """``job_finished`` for jobs that finish outside an attempt."""
 
 import io
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.core.management import call_command
 from django.db import transaction
-from django.utils import timezone
 
 from django_belay import Workflow, bulk, client
 from django_belay._api.run_signals import signal_hooks
@@ -67,7 +66,9 @@ def test_cancellation_reports_the_job_and_its_dependents_once(finished, method):
 def test_tree_cancellation_reports_children_but_not_a_running_parent(finished):
     parent = jobs.echo.enqueue(1)
     manual_worker.claim()
-    [child] = manual_worker.storage().insert_jobs([NewJob(kind="k", parent_id=parent.id)], now=timezone.now())
+    [child] = manual_worker.storage().insert_jobs(
+        [NewJob(kind="k", parent_id=parent.id)], now=datetime.now(UTC)
+    )
     parent.cancel(tree=True)
     assert finished == cancelled(child.job_id)
 
@@ -88,7 +89,7 @@ def test_dependent_of_two_failures_in_one_ack_group_is_reported_once(finished):
     enqueue_workflow(a="", b="", c="ab")
     claimed = manual_worker.claim()
     acks = [Ack(lease=Lease.from_job(job), outcome=Failed(error={"error": "no"})) for job in claimed]
-    results = manual_worker.storage().ack_group(acks, now=timezone.now())
+    results = manual_worker.storage().ack_group(acks, now=datetime.now(UTC))
     for job, ack, result in zip(claimed, acks, results, strict=True):
         signal_hooks().job_finished(job, StoredOutcome.from_ack(ack, result), 1.0)
     assert sorted(finished) == [("a", "failed", "failed"), ("b", "failed", "failed"), *cancelled("c")]
@@ -109,7 +110,7 @@ def test_reclaim_reports_the_stored_state(finished, belay_clock):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.needs_owner
 def test_sweeper_command_reports_a_reclaim(finished):
-    earlier = timezone.now() - timedelta(minutes=1)
+    earlier = datetime.now(UTC) - timedelta(minutes=1)
     [job] = manual_worker.storage().insert_jobs([NewJob(kind="k", max_attempts=1)], now=earlier)
     manual_worker.claim(now=earlier)
     call_command("belay_sweeper", stdout=io.StringIO())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from types import SimpleNamespace
 
@@ -12,7 +12,6 @@ import psycopg
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import InterfaceError, OperationalError, connection
-from django.utils import timezone
 
 from django_belay import client, conf, queues, schedules
 from django_belay.contract.job import NewJob
@@ -68,7 +67,7 @@ def test_stuck_worker_is_not_also_absent():
     assert found() == {"stuck:web-1:1": "error"}
     assert "has not claimed jobs for 10 min" in texts()
     send_heartbeat("web-2:1", serves=["mail"])
-    storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=datetime.now(UTC))
     assert found() == {"stuck:web-1:1": "error", "unserved:forgotten": "error"}
 
 
@@ -95,7 +94,7 @@ def test_pruning_that_falls_behind():
 
 
 def test_kind_that_no_worker_of_its_queue_knows():
-    before = timezone.now() - timedelta(minutes=1)
+    before = datetime.now(UTC) - timedelta(minutes=1)
     later = NewJob(kind="shop.bill", ready_at=before + timedelta(days=9))
     storage().insert_jobs([NewJob(kind="shop.bill"), later, NewJob(kind="$cleanup:kept")], now=before)
     send_heartbeat(kinds=["kept"])
@@ -114,7 +113,7 @@ def test_kind_that_no_worker_of_its_queue_knows():
 def test_unknown_kind_is_found_if_an_older_owner_lists_no_kinds(monkeypatch):
     if conf.get().journal:
         monkeypatch.setattr(type(storage()), "list_queue_kinds", lambda self: None)
-    storage().insert_jobs([NewJob(kind="shop.bill")], now=timezone.now() - timedelta(minutes=1))
+    storage().insert_jobs([NewJob(kind="shop.bill")], now=datetime.now(UTC) - timedelta(minutes=1))
     send_heartbeat(kinds=[])
     assert found() == {"unknown-kind:shop.bill": "warning"}
 
@@ -150,8 +149,8 @@ def test_paused_queue_with_due_jobs():
 )
 def test_long_wait_is_explained(opts, running, reason):
     send_heartbeat()
-    storage().put_queue("default", opts, now=timezone.now())
-    before = timezone.now() - timedelta(minutes=20)
+    storage().put_queue("default", opts, now=datetime.now(UTC))
+    before = datetime.now(UTC) - timedelta(minutes=20)
     storage().insert_jobs([NewJob(kind="k") for _ in range(running + 1)], now=before)
     if running:
         claim(take=running)
@@ -161,7 +160,7 @@ def test_long_wait_is_explained(opts, running, reason):
 
 def test_one_failing_kind_in_a_busy_queue():
     fail()
-    storage().insert_jobs([NewJob(kind="k") for _ in range(40)], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k") for _ in range(40)], now=datetime.now(UTC))
     for job in claim(take=40):
         ack(job, Succeeded(b"null"))
     [problem] = find_problems()
@@ -190,7 +189,7 @@ def test_expected_failures_are_no_problem():
 
 
 def retry(job, **marks):
-    ack(job, Retried(error={**BOOM, **marks}, ready_at=timezone.now()))
+    ack(job, Retried(error={**BOOM, **marks}, ready_at=datetime.now(UTC)))
 
 
 def test_job_that_keeps_failing_is_a_problem_also_while_it_runs():
@@ -212,7 +211,7 @@ def test_job_that_keeps_failing_is_a_problem_also_while_it_runs():
 def test_many_retrying_jobs(count, expected, is_found, monkeypatch):
     monkeypatch.setattr("django_belay.problems.failing.registry", SimpleNamespace(extensions=[object()]))
     send_heartbeat()
-    storage().insert_jobs([NewJob(kind="k") for _ in range(count)], now=timezone.now())
+    storage().insert_jobs([NewJob(kind="k") for _ in range(count)], now=datetime.now(UTC))
     for job in claim():
         retry(job, expected=expected)
     assert bool(found()) == is_found
@@ -220,7 +219,7 @@ def test_many_retrying_jobs(count, expected, is_found, monkeypatch):
 
 def test_unreclaimed_lease():
     send_heartbeat()
-    before = timezone.now() - timedelta(minutes=10)
+    before = datetime.now(UTC) - timedelta(minutes=10)
     storage().insert_jobs([NewJob(kind="k")], now=before)
     claim(now=before)
     assert found() == {"expired-leases": "error"}
@@ -230,7 +229,7 @@ def test_invalid_and_unregistered_schedules():
     rows = {"broken": (ECHO, {"Jane Doe": 1}), "strange": ("no.such", {})}
     for name, (kind, input) in rows.items():
         row = CronRow(name=name, expression="@daily", kind=kind, input=input, opts={})
-        storage().put_cron(row, now=timezone.now())
+        storage().put_cron(row, now=datetime.now(UTC))
     assert found() == {"schedule:broken": "error", "schedule:strange": "warning"}
     assert "Jane Doe" in schedules.get("broken").problem
     assert "Jane Doe" not in texts()
@@ -280,8 +279,8 @@ def test_edited_schedule_has_not_missed_earlier_runs(belay_clock, settings):
 
 def test_schedule_fired_by_a_clock_set_ahead():
     schedules.put("report", "@daily", jobs.echo, {"value": 1})
-    slot = timezone.now().replace(microsecond=0) + timedelta(days=30)
-    storage().fire_cron(NewJob(kind="k", cron_name="report", cron_slot=slot), now=timezone.now())
+    slot = datetime.now(UTC).replace(microsecond=0) + timedelta(days=30)
+    storage().fire_cron(NewJob(kind="k", cron_name="report", cron_slot=slot), now=datetime.now(UTC))
     send_heartbeat()
     assert found() == {"schedule:report": "error"}
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from django.core.management import CommandError
 from django.db import connection
-from django.utils import timezone
 
 from django_belay import client, conf, queues
 from django_belay.contract.admission import Rate
@@ -57,7 +57,7 @@ def test_flags_go_with_their_override(deletes: bool) -> None:
 def test_override_by_another_program_replaces_the_flags() -> None:
     queues.put("ai", rate=FLAGGED, partition=TENANT)
     if conf.get().journal:
-        storage().put_queue("ai", {"rate": RATE}, now=timezone.now())
+        storage().put_queue("ai", {"rate": RATE}, now=datetime.now(UTC))
     else:
         with connection.cursor() as cursor:
             cursor.execute("UPDATE belay_queues SET updated_at = updated_at + interval '1 second'")
@@ -118,7 +118,8 @@ def test_override_keeps_the_flags_in_the_settings() -> None:
 
 @override_belay(QUEUES={"a": {"rate": {**SHARED, "strict": True}}})
 def test_queues_that_cannot_share_a_strict_resource_admit_nothing() -> None:
-    storage().put_queue("b", {"rate": {**SHARED, "period": 5}}, now=timezone.now())  # As another SDK could.
+    # As another SDK could.
+    storage().put_queue("b", {"rate": {**SHARED, "period": 5}}, now=datetime.now(UTC))
     assert [get_worker_rate(name).allowed for name in "ab"] == [0, 0]
     assert "admits no jobs" in queues.get("a").problems[0]
 

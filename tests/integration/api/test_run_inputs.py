@@ -7,7 +7,6 @@ from decimal import Decimal
 from uuid import UUID
 
 import pytest
-from django.utils import timezone
 
 from django_belay import conf
 from django_belay.client import JobHandle
@@ -27,13 +26,13 @@ def run_next_job() -> None:
     """Run the next job of the default queue."""
     options = conf.worker_options()
     runner = Runner(Services(storage=storage(), clock=conf.clock(), registry=registry, options=options))
-    now = timezone.now()
+    now = datetime.now(UTC)
     (job,) = claim(take=1, now=now)
     run = runner.prepare(job, claimed_at=now)
     assert isinstance(run, Run)
     ack = runner.execute(run)
     assert ack is not None
-    storage().ack(ack, now=timezone.now())
+    storage().ack(ack, now=datetime.now(UTC))
 
 
 def test_arguments_are_decoded_to_annotated_types() -> None:

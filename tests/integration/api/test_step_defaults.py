@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 import requests
 from asgiref.sync import sync_to_async
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
 from django_belay import conf, current_step, step
@@ -22,6 +22,7 @@ from django_belay.exceptions import RetryAfter
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, done, fail_once, finish, later
+from tests.project_kind import User
 
 clock = programs.clock
 DEFAULTS = {"max_attempts": 3, "wait_in_place": 5}

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connections
-from django.utils import timezone
 
 from django_belay import streams
 from django_belay.contract.outcome import Failed, Succeeded
@@ -26,7 +26,7 @@ committed = pytest.mark.django_db(transaction=True)
 
 def emit(job: JobHandle, *payloads: Any) -> None:
     for payload in payloads:
-        storage().append_event(job.id, payload, now=timezone.now())
+        storage().append_event(job.id, payload, now=datetime.now(UTC))
 
 
 def payloads(events: Any) -> list[Any]:

@@ -532,7 +532,7 @@ def test_error_entries_map_to_exception_classes(entry: dict[str, Any], error: ty
 
 
 def test_exception_class_that_only_the_worker_imported(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = error_entry(smtplib.SMTPServerDisconnected(), attempt=1, at=timezone.now())
+    entry = error_entry(smtplib.SMTPServerDisconnected(), attempt=1, at=datetime.now(UTC))
     monkeypatch.delitem(sys.modules, "smtplib")
     row = replace(client.get_row(int(tasks.noop.enqueue().id)), errors=[entry, entry])
     first, second = (error.exception_class for error in build_task_result(row, tasks.noop).errors)
@@ -570,7 +570,7 @@ def test_non_json_return_value_fails_without_retry() -> None:
 @pytest.mark.parametrize(("import_path", "stored_path"), STORED_CLASS_PATHS.items())
 def test_moved_exception_keeps_its_stored_path(import_path: str, stored_path: str) -> None:
     exception_class = pkgutil.resolve_name(import_path)
-    entry = error_entry(exception_class("boom"), attempt=1, at=timezone.now())
+    entry = error_entry(exception_class("boom"), attempt=1, at=datetime.now(UTC))
     assert entry["type"] == stored_path
     row = replace(client.get_row(int(tasks.noop.enqueue().id)), errors=[entry])
     [error] = build_task_result(row, tasks.noop).errors

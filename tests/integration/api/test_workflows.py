@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, connections, transaction
-from django.utils import timezone
 
 from django_belay import client, workflows
 from django_belay.contract.job import Lease
@@ -181,7 +180,7 @@ def test_large_workflow_uses_one_insert(django_assert_max_num_queries: Any) -> N
 def test_inserted_at_is_time_of_enqueue() -> None:
     flow = Workflow()
     flow.add("later", jobs.plain.using(run_after=timedelta(hours=1)), 1)
-    built_by = timezone.now()
+    built_by = datetime.now(UTC)
     row = flow.enqueue().job("later").job
     assert row.inserted_at >= built_by or is_close_to(row.inserted_at, built_by)
     assert row.ready_at is not None
@@ -340,7 +339,9 @@ def test_concurrent_acks_release_dependent_once() -> None:
                     with transaction.atomic():
                         connection.ensure_connection()
                         barrier.wait(20)
-                        storage().ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=timezone.now())
+                        storage().ack(
+                            Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=datetime.now(UTC)
+                        )
                 finally:
                     connections.close_all()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from contextlib import redirect_stdout, suppress
+from datetime import UTC, datetime
 from io import BytesIO, StringIO, TextIOWrapper
 from typing import Any
 from unittest import mock
@@ -12,7 +13,6 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command, execute_from_command_line
 from django.db import connections
-from django.utils import timezone
 
 from django_belay.db import storage_for_client
 from django_belay.testing import drain
@@ -28,7 +28,7 @@ HOSTILE = "a\x1b]0;x\x07\x1b[2J\x9b31m\x7f\r\n2026-01-01 ERROR forged\u2028\u202
 @pytest.fixture
 def job_id() -> int:
     """Store rows of each type with ``HOSTILE`` in their text columns, and return the failed job's ID."""
-    now = timezone.now()
+    now = datetime.now(UTC)
     error = json.dumps([{"error": HOSTILE, "type": HOSTILE, "attempt": 1, "traceback": HOSTILE, HOSTILE: 1}])
     text = json.dumps({HOSTILE: HOSTILE})
     failed_id = insert_job(
@@ -96,7 +96,7 @@ def test_log_messages_are_escaped(job_id: int, caplog: pytest.LogCaptureFixture)
     with caplog.at_level(logging.DEBUG, "django_belay"):
         sweeper().run_once()
         drain()
-        storage_for_client().storage.queue_stats(now=timezone.now())
+        storage_for_client().storage.queue_stats(now=datetime.now(UTC))
     assert any("ERROR forged" in message for message in caplog.messages)
     assert [message for message in caplog.messages if not message.isprintable()] == []
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.utils import timezone
 
 from django_belay import client
 from django_belay.contract.job import Job
@@ -86,7 +85,7 @@ def test_invalid_since_is_rejected(since: str) -> None:
 def test_show() -> None:
     job = jobs.echo.enqueue(1)
     (claimed,) = claim()
-    storage().append_event(job.id, {"n": 1}, now=timezone.now())
+    storage().append_event(job.id, {"n": 1}, now=datetime.now(UTC))
     details = as_json("belay_jobs", "show", job.id)
     assert details["job"]["leased_by"] == claimed.leased_by
     assert details["events"][0]["payload"] == {"n": 1}
@@ -165,7 +164,7 @@ def test_missing_id_is_reported_after_processing_other_ids(flags: list[str]) -> 
 
 def test_stats_count_queues_and_workers() -> None:
     jobs.echo.enqueue(1)
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().heartbeat(
         NodeRow(incarnation="host:1", node="host", started_at=now, beat_at=now, claimed_at=None, facts={})
     )
@@ -209,7 +208,7 @@ def test_postgres_stats() -> None:
 
 def test_stats_report_stuck_worker() -> None:
     """A worker process is stuck if it sends heartbeats but has stopped polling for jobs."""
-    now = timezone.now()
+    now = datetime.now(UTC)
     for incarnation, claimed_ago in (("healthy:1", 1), ("hung:1", 300)):
         storage().heartbeat(
             NodeRow(
@@ -264,7 +263,7 @@ def test_enqueue_foreign_kind() -> None:
 
 
 def test_run_after_accepts_timestamp_or_delay() -> None:
-    at = timezone.now() + timedelta(days=1)
+    at = datetime.now(UTC) + timedelta(days=1)
 
     def ready_at(when: str) -> Any:
         result = as_json(
@@ -278,8 +277,8 @@ def test_run_after_accepts_timestamp_or_delay() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_sweeper_reports_changed_rows() -> None:
-    handle = jobs.echo.using(run_after=timezone.now() - timedelta(hours=2)).enqueue(1)
-    assert claim(now=timezone.now() - timedelta(hours=1))
+    handle = jobs.echo.using(run_after=datetime.now(UTC) - timedelta(hours=2)).enqueue(1)
+    assert claim(now=datetime.now(UTC) - timedelta(hours=1))
     out = StringIO()
     call_command("belay_sweeper", "--format", "json", stdout=out)
     assert json.loads(out.getvalue())["changed"] >= 1

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from django.contrib.admin.models import LogEntry
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import Permission
 from django.core.management import CommandError, call_command
-from django.utils import timezone
 from mcp import Client
 
 from django_belay import Budget, Workflow, approvals, client, job
@@ -23,6 +22,7 @@ from django_belay.storage.base import NewStep
 from django_belay.testing import drain
 from tests.app import jobs
 from tests.integration.manual_worker import park, run, storage
+from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -57,7 +57,7 @@ def call(tool: str, allow: tuple[str, ...] = ACTIONS, **arguments: Any) -> Any:
 def make_failures() -> tuple[int, int]:
     failed, retrying = jobs.echo.enqueue("private input").id, jobs.echo.enqueue(2).id
     run(Failed(error=ERROR))
-    run(Retried(ready_at=timezone.now() + timedelta(hours=1), error=ERROR))
+    run(Retried(ready_at=datetime.now(UTC) + timedelta(hours=1), error=ERROR))
     return failed, retrying
 
 
@@ -236,7 +236,7 @@ def test_forced_retry() -> None:
     create_user("view_job", "retry_job")
     jobs.echo.enqueue(1)
     job_id = run(Failed(error=ERROR)).id
-    storage().put_step(job_id, NewStep(name=UNDONE, value=b"null"), now=timezone.now())
+    storage().put_step(job_id, NewStep(name=UNDONE, value=b"null"), now=datetime.now(UTC))
     assert "force" in call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"]
     call("retry_jobs", job_ids=[job_id], force=True)
     assert client.get(job_id).state == "ready"
@@ -247,7 +247,7 @@ def test_every_retry_of_an_undone_job_points_to_the_advice(capsys: pytest.Captur
     flow = Workflow("order")
     flow.add("first", jobs.echo, 1)
     workflow, job_id = flow.enqueue(), run(Failed(error=ERROR)).id
-    storage().put_step(job_id, NewStep(name=COMPENSATING, value=b"1"), now=timezone.now())
+    storage().put_step(job_id, NewStep(name=COMPENSATING, value=b"1"), now=datetime.now(UTC))
     results = [
         client.get(job_id).retry(),
         client.retry(job_id, budget=Budget(tokens=9)),

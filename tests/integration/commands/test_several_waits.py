@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.utils import timezone
 
 from django_belay import client
 from django_belay.contract.job import Job
@@ -34,7 +34,7 @@ def test_show_lists_awaited_signals(job: Job) -> None:
 
 
 def test_records_of_wait_are_not_listed_as_signals(job: Job) -> None:
-    client.reschedule(job.id, timezone.now())
+    client.reschedule(job.id, datetime.now(UTC))
     client.signal(job.id, "other", 1)
     assert [signal.name for signal in client.signals(job.id)] == ["other"]
 

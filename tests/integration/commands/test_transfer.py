@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,6 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import override_settings
-from django.utils import timezone
 
 from django_belay import Workflow, client, queues, schedules
 from django_belay.contract.job import Lease
@@ -49,7 +48,7 @@ def use_journal(tmp_path: Path, settings: Any) -> Callable[[], Any]:
 
 def populate() -> None:
     """Create jobs in various states, with steps, events, a signal, queues, a schedule and a rate window."""
-    storage, now = storage_for_client().storage, timezone.now()
+    storage, now = storage_for_client().storage, datetime.now(UTC)
     jobs.echo.enqueue({"text": "ä\u2028", "number": 2**60, "list": [1, 1.5, None]})
     [first_job] = claim()
     storage.put_step(first_job.id, NewStep(name="s", value=b'{"a":1}', usd_micros=7, tokens=3), now=now)
@@ -220,7 +219,7 @@ def test_import_keeps_existing_rows_and_reports_conflicts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_belay.management.transfer.BATCH_SIZE", 1)
-    storage, now = storage_for_client().storage, timezone.now()
+    storage, now = storage_for_client().storage, datetime.now(UTC)
 
     def fill(number: int) -> list[int]:
         queues.put("mail", limit=number)
@@ -273,7 +272,7 @@ def test_imported_messages_are_read_before_existing_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("django_belay.management.transfer.BATCH_SIZE", 2)
-    storage, now, inbox = storage_for_client().storage, timezone.now(), Inbox("chat")
+    storage, now, inbox = storage_for_client().storage, datetime.now(UTC), Inbox("chat")
 
     def send(*payloads: str) -> None:
         for payload in payloads:

@@ -92,7 +92,7 @@ def test_queues_that_are_not_in_the_settings_can_be_known() -> None:
 
 def test_misspelled_kind_and_node_are_warnings() -> None:
     assert "Did you mean 'belay_testapp.echo'?" in command("belay_jobs list --kind belay_testapp.ecko")[1]
-    now = timezone.now()
+    now = datetime.now(UTC)
     storage().heartbeat(
         NodeRow(incarnation="gpu-1:1", node="gpu-1", started_at=now, beat_at=now, claimed_at=None, facts={})
     )
@@ -110,7 +110,7 @@ def test_filters_combine_lists_and_repeated_options() -> None:
 
 def test_retrying_is_a_state_filter() -> None:
     [retrying] = enqueue_in("default")
-    run(Retried(error={"error": "x"}, ready_at=timezone.now() + timedelta(hours=1)))
+    run(Retried(error={"error": "x"}, ready_at=datetime.now(UTC) + timedelta(hours=1)))
     [failed] = enqueue_in("default")
     run(Failed(error={"error": "x"}))
     scheduled = jobs.echo.using(run_after=timedelta(hours=1)).enqueue(1).id
@@ -231,9 +231,9 @@ def test_times() -> None:
         job_id = int(command(f"belay_enqueue {ECHO} --run-after 20400101")[0].split()[0])
     assert client.get_row(job_id).ready_at == datetime(2040, 1, 1, tzinfo=UTC)
     for text, delay in (("5m", timedelta(minutes=5)), ("Now", timedelta())):
-        before = timezone.now().replace(microsecond=0)
+        before = datetime.now(UTC).replace(microsecond=0)
         command(f"belay_jobs reschedule {job_id} --at {text}")
-        assert before <= client.get_row(job_id).ready_at - delay <= timezone.now()
+        assert before <= client.get_row(job_id).ready_at - delay <= datetime.now(UTC)
 
 
 def test_number_is_accepted_for_a_decimal_argument() -> None:
@@ -297,10 +297,10 @@ def test_retry_that_the_workflow_cancels_again_is_reported_as_skipped() -> None:
 
 def test_retry_of_a_ready_job_names_the_command_that_runs_it_sooner() -> None:
     handle = jobs.echo.enqueue(1)
-    run(Retried(ready_at=timezone.now() + timedelta(hours=1), error={"error": "x"}))
+    run(Retried(ready_at=datetime.now(UTC) + timedelta(hours=1), error={"error": "x"}))
     hint = command(f"belay_jobs retry {handle.id}")[1].partition("use: ")[2]
     command(hint.replace("ID", str(handle.id)))
-    assert handle.refresh().job.ready_at <= timezone.now()
+    assert handle.refresh().job.ready_at <= datetime.now(UTC)
 
 
 def test_paused_queue_is_not_listed_as_an_override() -> None:

@@ -1,0 +1,2 @@
+ENGLISH_SITE = ()
+WITHOUT_WORKER = ()
