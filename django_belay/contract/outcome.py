@@ -21,6 +21,8 @@ DIFFERENCE: Final = "difference"
 #: The keys that are true in the entry of a job that an accident froze, and of a child job that failed by a decision.
 ACCIDENT: Final = "accident"
 DECISION: Final = "decision"
+#: The key that is true if later calls may have acted on an accident, so that an unfreeze won't run its work again.
+NEEDS_REVIEW: Final = "needs_review"
 
 
 @dataclass(slots=True, frozen=True)

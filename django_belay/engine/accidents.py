@@ -24,6 +24,7 @@ from django_belay.contract.outcome import (
     ACCIDENT,
     DECISION,
     DIFFERENCE,
+    NEEDS_REVIEW,
     Failed,
     Frozen,
     Retried,
@@ -93,7 +94,16 @@ def has_ended_by_decision(child: JobError) -> bool:
     """Return whether a child job is known to have ended by a decision. Earlier releases and other SDKs don't say."""
     if isinstance(child, JobCancelled | BudgetExceeded):
         return True
-    return any(entry.get(DECISION) is True for entry in child.errors[-1:])
+    return _has_flag(child, DECISION)
+
+
+def _needs_review(error: BaseException, child_ids: Container[int]) -> bool:
+    children = iter_failed_children(error, child_ids)
+    return _NEEDS_REVIEW in vars(error) or any(_has_flag(child, NEEDS_REVIEW) for child in children)
+
+
+def _has_flag(child: JobError, key: str) -> bool:
+    return any(entry.get(key) is True for entry in child.errors[-1:])
 
 
 def classify_failure(
@@ -126,15 +136,15 @@ def classify_failure(
     retry = None if undone else _find_retry(services, job, options, failure, error, records or {})
     if retry:
         return retry
+    if error is not None and _needs_review(error, child_ids):
+        failure = Failed(error={**failure.error, NEEDS_REVIEW: True})
     # If the history can't be read, there may be work to undo.
     may_undo = records is None or (COMPENSATING not in records and has_work_to_undo(records.values()))
     if not (may_undo and _is_enabled(services, definition, records or {})):
         return failure
     difference = _describe(failure.error, error, child_ids)
-    if error is not None and _NEEDS_REVIEW in vars(error):
-        difference += (
-            " Later calls may have acted on that failure, so unfreezing won't help: fork or cancel the job."
-        )
+    if NEEDS_REVIEW in failure.error:
+        difference += " Later calls may have acted on that failure."
     return Frozen(error={**failure.error, DIFFERENCE: difference, ACCIDENT: True})
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from django_belay.contract.outcome import DIFFERENCE
+from django_belay.contract.outcome import DIFFERENCE, NEEDS_REVIEW
 from django_belay.problems.mismatches import describe_give_up_on, describe_held_up
 from django_belay.queries.mismatches import HeldUp, count_held_up, is_frozen_by_accident
 
@@ -20,22 +20,26 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
         (job.kind, job.await_scope), HeldUp()
     )
     sentences = [style.text(str(get_last_error(job).get(DIFFERENCE, ""))), describe_held_up(held_up)]
-    if is_frozen_by_accident(job):
-        condition = "Once you have fixed the cause"
+    if get_last_error(job).get(NEEDS_REVIEW):
+        suggestions = [Suggestion("open_children", job)] if facts.failed_descendants else []
+        text = _(
+            "Unfreezing it won’t run the failed call again. Check what the later calls did. "
+            "Then fork the job from the failed call, or cancel it."
+        )
+        sentences.append(text)
+    elif is_frozen_by_accident(job):
+        suggestions = [Suggestion("unfreeze", job, condition="Once you have fixed the cause")]
         sentences.append(_("Fix the cause, and then unfreeze the job. It resumes with new attempts."))
         if facts.failed_descendants:
             sentences.append(_("It then retries the failed child jobs that it waits for."))
         sentences.append(describe_give_up_on())
     else:
-        condition = "Once you have rolled back or fixed the code"
+        suggestions = [Suggestion("unfreeze", job, condition="Once you have rolled back or fixed the code")]
         text = _(
             "Roll back or fix the code, and then unfreeze the job. If it still doesn't match, it is frozen again."
         )
         sentences.append(text)
     if facts.compensations:
         sentences.append(_("Cancelling it runs its compensations."))
-    suggestions = [
-        Suggestion("unfreeze", job, condition=condition),
-        Suggestion("cancel", job, condition="If the job must not continue"),
-    ]
+    suggestions.append(Suggestion("cancel", job, condition="If the job must not continue"))
     return Advice(suggestions, list(filter(None, sentences)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,7 +14,7 @@ from django.utils.translation import ngettext
 from django_belay._api.formatting import format_number
 from django_belay._api.timezones import to_utc
 from django_belay._platform import processes
-from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, MISMATCH_SCOPE
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, MISMATCH_SCOPE, NEEDS_REVIEW
 from django_belay.failures import stored_jobs
 from django_belay.models import Step
 from django_belay.problems.base import Link, Problem, format_name
@@ -36,6 +37,7 @@ class MismatchGroup:
     #: How many of them a restore of the journal may have left with an incomplete step history.
     restored: int = 0
     is_accident: bool = False
+    needs_review: bool = False
     last_frozen: datetime | None = None
 
 
@@ -52,22 +54,20 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
     if not rows:
         return []
     examples = jobs.filter(pk__in=[row[3] for row in rows])
-    causes = examples.values_list(
-        "pk", LastError("errors", part=DIFFERENCE), LastError("errors", part=ACCIDENT)
-    )
-    differences = {pk: difference for pk, difference, _accident in causes}
-    accidents = {pk for pk, _difference, accident in causes if accident}
+    parts = {part: LastError("errors", part=part) for part in (DIFFERENCE, ACCIDENT, NEEDS_REVIEW)}
+    causes = defaultdict(dict, {entry["pk"]: entry for entry in examples.values("pk", **parts)})
     held_up = count_held_up(jobs, frozen)
     groups = (
         MismatchGroup(
             kind=kind,
             scope=scope,
             count=count,
-            difference=differences.get(job_id, ""),
+            difference=causes[job_id].get(DIFFERENCE, ""),
             queue=first_queue if first_queue == last_queue else None,
             held_up=held_up.get((kind, scope), HeldUp()),
             restored=restored_count,
-            is_accident=job_id in accidents,
+            is_accident=bool(causes[job_id].get(ACCIDENT)),
+            needs_review=bool(causes[job_id].get(NEEDS_REVIEW)),
             last_frozen=to_utc(last_frozen),
         )
         for kind, scope, count, job_id, first_queue, last_queue, last_frozen, restored_count in rows
@@ -84,6 +84,7 @@ def describe_group(group: MismatchGroup) -> Problem:
     )
     command = {"command": printable(format_command(group.kind))}
     advice = _("Roll back or fix the code, and then run: %(command)s") % command
+    open_each = _("Open each job to see how to finish it.")
     if group.is_accident:
         summary = ngettext(
             "%(count)s %(kind)s job is frozen instead of failed, because it has work to undo.",
@@ -91,14 +92,14 @@ def describe_group(group: MismatchGroup) -> Problem:
             group.count,
         )
         advice = _("Fix the cause, and then run: %(command)s") % command
-        advice = f"{advice} ({describe_give_up_on()})"
+        advice = open_each if group.needs_review else f"{advice} ({describe_give_up_on()})"
     elif group.restored == group.count:
         summary = ngettext(
             "%(count)s %(kind)s job is frozen because a restore of the journal left its step history incomplete.",
             "%(count)s %(kind)s jobs are frozen because a restore of the journal left their step history incomplete.",
             group.count,
         )
-        advice = _("Open each job to see how to finish it.")
+        advice = open_each
     sentences = (
         summary % {"count": format_number(group.count), "kind": kind},
         printable(group.difference),

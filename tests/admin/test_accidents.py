@@ -3,8 +3,10 @@
 import html
 import re
 
+import pytest
 from django.urls import reverse
 
+from django_belay import current_step, step
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.testing import drain
@@ -82,3 +84,33 @@ def test_page_and_command_say_what_happened_and_what_to_do(admin_client):
         assert re.search(".*".join(map(re.escape, sentences)), " ".join(text.split())), text
         assert "doesn't match" not in text
     assert re.search(r"manage\.py (belay_jobs .*)", shown)[1] == COMMAND
+
+
+@step
+def pay_out():
+    done.append(current_step().idempotency_key)
+
+
+def pays_after_failure(ctx):
+    try:
+        ship()
+    finally:
+        pay_out()
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_advice_does_not_say_to_unfreeze_if_that_would_not_help(is_child):
+    child = deploy(pays_after_failure, "programs.child")
+
+    def main(ctx):
+        charge()
+        ctx.call(child) if is_child else pays_after_failure(ctx)
+
+    handle = run(main)
+    [problem] = list_frozen_problems()
+    assert problem.text.endswith(
+        "Later calls may have acted on that failure. Open each job to see how to finish it."
+    )
+    shown = belay_jobs("show", handle.id)
+    assert "Then fork the job from the failed call, or cancel it." in " ".join(shown.split())
+    assert re.findall(r"manage\.py belay_jobs (\w+)", shown) == ["show"] * is_child + ["cancel"]

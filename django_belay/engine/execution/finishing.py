@@ -20,6 +20,7 @@ from django_belay.contract.outcome import (
     ACCIDENT,
     CANCEL_REQUESTED,
     DIFFERENCE,
+    NEEDS_REVIEW,
     Continued,
     Failed,
     Frozen,
@@ -46,6 +47,10 @@ Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]
 _ACCIDENT_MESSAGE = (
     "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
     "Fix the cause, and then run: belay_jobs unfreeze --mismatched"
+)
+_REVIEW_MESSAGE = (
+    "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
+    "Unfreezing won't help. For advice, run belay_jobs show with its ID."
 )
 _MISMATCH_MESSAGE = (
     "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
@@ -262,8 +267,9 @@ def _log_outcome(
             extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Frozen:
+        message = _ACCIDENT_MESSAGE if ACCIDENT in outcome.error else _MISMATCH_MESSAGE
         worker_log.error(
-            _ACCIDENT_MESSAGE if ACCIDENT in outcome.error else _MISMATCH_MESSAGE,
+            _REVIEW_MESSAGE if NEEDS_REVIEW in outcome.error else message,
             job.id,
             job.kind,
             clean_text(str(outcome.error[DIFFERENCE]), max_bytes=300),

@@ -8,6 +8,7 @@ import pytest
 
 from django_belay import client, current_step, step
 from django_belay.exceptions import JobError
+from django_belay.models import Job
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import charge, down, refund, repair, run, ship, unfreeze
@@ -307,7 +308,7 @@ def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_
     child = deploy(UNSAFE[name], "programs.middle")
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else UNSAFE[name]))
     before = list(done)
-    assert is_child or "fork or cancel" in handle.job.errors[-1]["difference"]
+    assert Job.objects.mismatched().get().errors[-1]["needs_review"] is True
     state = "awaiting" if is_child and name == "undo" else "paused"  # A child with an undo is frozen itself.
     assert (repair(handle), done, "refund" in done) == (state, before, False)
 

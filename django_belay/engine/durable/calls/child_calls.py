@@ -11,7 +11,7 @@ from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import earlier, forced, path_checks
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
-from django_belay.engine.durable.calls.identities import list_digests
+from django_belay.engine.durable.calls.identities import list_digests, name_child_call
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
@@ -55,7 +55,7 @@ class ChildCall:
     def _take_name(self) -> str:
         calls, job = self._attempt.calls, self._job
         step, kinds = calls.sequence.step, (job.definition.kind, *job.definition.aliases)
-        names = [calls.local_name(kind[-100:].lstrip("$")) for kind in kinds]
+        names = [calls.local_name(name_child_call(kind)) for kind in kinds]
         names = [name.removeprefix(f"{step.name}/") if step else name for name in names]  # A spawn adds that.
         recorded = (name for name in names if CALLED + calls.qualify(name) in calls.history.steps)
         return next(recorded, names[0])

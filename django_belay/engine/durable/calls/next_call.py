@@ -21,6 +21,7 @@ from django_belay.contract.job import JSON
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import earlier, keys
 from django_belay.engine.durable.calls.child_jobs import read_ids
+from django_belay.engine.durable.calls.identities import name_child_call
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.calls.sequences import CallSequence, get_caller
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
@@ -130,7 +131,7 @@ def _is_child_of_kind(attempt: Attempt, child: earlier.Child, kinds: Collection[
     if child.record.startswith(CALLED):
         number = child.name.rpartition("#")[2]
         return child.name in (
-            join_path(child.path or "", f"{kind[-100:].lstrip('$')}#{number}") for kind in kinds
+            join_path(child.path or "", f"{name_child_call(kind)}#{number}") for kind in kinds
         )
     spawn = steps.get(SPAWN + child.name)
     return _has_kind(
