@@ -44,6 +44,7 @@ nav:
       - how-to/async.md
       - how-to/concurrency.md
       - how-to/middleware.md
+      - how-to/django-tenants.md
       - how-to/encryption.md
   - Recipes:
       - patterns/webhook.md

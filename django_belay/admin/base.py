@@ -18,6 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_belay import conf, db
+from django_belay._api import access
 from django_belay.exceptions import Unavailable
 from django_belay.models import (
     Approval,
@@ -39,7 +40,18 @@ PAGE_MODELS: Final = (Overview, Failure, Approval, History, Job, WorkflowList, Q
 
 def has_perm(request: HttpRequest, codename: str) -> bool:
     """Return whether the user has a permission of the ``belay`` app, such as ``retry_job``."""
-    return request.user.has_perm(f"belay.{codename}")
+    return access.has_perm(request, f"belay.{codename}")
+
+
+def _in_trusted_schema(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a view so that it rejects a tenant's users, whatever permissions it or a subclass checks."""
+
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        access.require_trusted_schema(request)
+        return view(request, *args, **kwargs)
+
+    return wrapper
 
 
 class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
@@ -59,7 +71,8 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         patterns = self.get_urls()
         for pattern in patterns:
             if isinstance(pattern, URLPattern):
-                pattern.callback = bind_to_site(self._without_waiting(pattern.callback), self.admin_site.name)
+                view = _in_trusted_schema(self._without_waiting(pattern.callback))
+                pattern.callback = bind_to_site(view, self.admin_site.name)
         return patterns
 
     def _without_waiting(self, view: Callable[..., Any]) -> Callable[..., Any]:
@@ -83,6 +96,14 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             return response
 
         return wrapper
+
+    # The site's index and its autocomplete view aren't among this class's URLs. They call these two.
+
+    def has_module_permission(self, request: HttpRequest) -> bool:
+        return access.find_untrusted_schema(request) is None and super().has_module_permission(request)
+
+    def has_view_permission(self, request: HttpRequest, obj: ReadOnlyModel | None = None) -> bool:
+        return access.find_untrusted_schema(request) is None and super().has_view_permission(request, obj)
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False

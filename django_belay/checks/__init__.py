@@ -6,7 +6,7 @@ Check ids are stable. E001 to E005, E008, E010 and E012 are detected by ``django
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
@@ -25,6 +25,7 @@ from django_belay._compat.django import is_test_run
 from django_belay._platform import IS_FOR_PRODUCTION
 from django_belay._rate_options import get_step_quotas
 from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
+from django_belay.checks._tenants import check_tenants
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
@@ -46,7 +47,7 @@ _UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'fa
 
 
 @checks.register("belay")
-def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]:
+def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Check the settings and the jobs. Read the storage backend only if ``databases`` are given."""
     config, problems = conf.read(getattr(settings, "BELAY", {}))
     messages: list[checks.CheckMessage] = [
@@ -55,6 +56,7 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
     ]
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
+        messages += check_tenants(config.postgres.database, databases or ())
         messages += _check_foreign_keys()
         messages += _check_leftover_journals()
     if config.journal is not None:

@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime
 
-from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
+from django_belay._api import access
 from django_belay.db import without_waiting_for_owner
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.problems.rules import examine
@@ -54,9 +54,7 @@ def require_monitoring_access(request: HttpRequest, token: str | None) -> None:
     authorization = request.headers.get("Authorization", "")
     if token and constant_time_compare(authorization, f"Bearer {token}"):
         return
-    user = getattr(request, "user", None)
-    if user is None or not user.has_perm("belay.view_job"):
-        raise PermissionDenied
+    access.require_perm(request, "belay.view_job")
 
 
 require_watcher = require_monitoring_access  # Its name in the first release.

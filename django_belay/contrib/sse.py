@@ -36,7 +36,7 @@ from django.http.response import HttpResponseBase
 from django.views.decorators.http import require_GET
 
 from django_belay import client
-from django_belay._api import control
+from django_belay._api import access, control
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
 from django_belay.contract.state import is_terminal
@@ -179,9 +179,7 @@ class _Stream(StreamingHttpResponse):
 def _get_permitted_job(request: HttpRequest, job_id: int | str, permission: Permission) -> JobHandle:
     """Return the job if access is allowed. A named permission is checked first, to hide which ids exist."""
     if isinstance(permission, str):
-        user = getattr(request, "user", None)
-        if user is None or not user.has_perm(permission):
-            raise PermissionDenied
+        access.require_perm(request, permission)
     try:
         handle = client.get(job_id)
     except (JobNotFound, InvalidInput) as error:

@@ -166,6 +166,10 @@ def _read_paths(root: Section, key: str, default: tuple[str, ...]) -> tuple[str,
     return root.names(key, default, hint="Use a list of dotted paths.")
 
 
+def _read_schemas(root: Section, key: str, default: tuple[str, ...]) -> tuple[str, ...]:
+    return root.names(key, default, hint="Use a list of schema names.")
+
+
 def _read_meta_keys(root: Section, key: str, default: None) -> tuple[str, ...] | None:
     return root.names(key, (), hint="Use a list of keys of meta.") if key in root.values else default
 
@@ -216,6 +220,7 @@ class BaseSettings:
     clock_path: str | None = setting(None, Section.text, key="CLOCK")
     node_name: str = setting("node", Section.text, key="NODE_NAME")
     admin_replay: bool = setting(False, Section.flag, key="ADMIN_REPLAY")
+    trusted_schemas: tuple[str, ...] = setting((), _read_schemas, key="TRUSTED_SCHEMAS")
     patch_stdlib: bool = setting(True, Section.flag, key="PATCH_STDLIB")
     is_max_attempts_set: bool = False
     max_timeout_grace_s: float = float("inf")

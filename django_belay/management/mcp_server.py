@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Annotated, Any, Final, Literal
 
 from django.contrib.auth import get_user_model
+from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.utils import timezone, translation
 from mcp.server.mcpserver import MCPServer
@@ -18,7 +19,7 @@ from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
-from django_belay._api import admin_log
+from django_belay._api import access, admin_log
 from django_belay._api.control import resolve_id
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
@@ -256,7 +257,10 @@ class Tools:
     def _get_user(self) -> Any:
         model = get_user_model()
         try:
+            access.require_trusted_schema()
             return model._default_manager.get_by_natural_key(self.username)
+        except PermissionDenied as error:
+            raise ToolError(str(error)) from None
         except model.DoesNotExist:
             raise ToolError(f"User {self.username!r} does not exist.") from None
 

@@ -12,15 +12,18 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
 from django_belay import conf
+from django_belay.db import tenants
 
 
 class MigrateSchema(Operation):
     """Bring the belay_* tables up to date, as ``manage.py belay_migrate`` does.
 
-    The operation only affects PostgreSQL. Reversing it keeps the tables, which may hold other SDKs' jobs.
+    The operation only affects PostgreSQL and, with django-tenants, only the public schema, because workers see
+    no other. Reversing it keeps the tables, which may hold other SDKs' jobs.
 
     Args:
         index: The index that the migration adds. ``sqlmigrate`` then prints only that index.
@@ -73,17 +76,22 @@ def prepare_tables(
     If the app's migrations are disabled, as in many test setups, they are created here, because Django skips
     unmanaged models. So is the journal's outbox, because a project can switch to the journal at any time.
     """
+    connection = connections[using]
+    if tenants.get_tenant_schema(connection) is not None:
+        return
     journal = conf.get_for_checks().journal
     if journal and journal.transaction_alias == using:
         from django_belay.db.outbox import table
 
         table.create(using)
-    connection = connections[using]
     if not _applies_to(connection, app_config.label):
         return
     if MigrationLoader.migrations_module(app_config.label)[0] is None:
         _migrate(connection)
     elif not journal and "belay_jobs" not in connection.introspection.table_names():
+        if _was_skipped(connection, app_config.label):
+            _migrate(connection)
+            return
         # Add an operation, as contenttypes does, because this signal is also sent for "migrate --fake".
         for migration, is_backwards in plan:
             if not is_backwards and any(map(_runs_code, migration.operations)):
@@ -91,12 +99,24 @@ def prepare_tables(
                 migration.operations = [create, *migration.operations]
 
 
+def _was_skipped(connection: BaseDatabaseWrapper, app_label: str) -> bool:
+    """Return whether django-tenants has recorded the migrations, as it does for an app outside SHARED_APPS."""
+    return (
+        tenants.is_installed()
+        and (app_label, "0001_initial") in MigrationRecorder(connection).applied_migrations()
+    )
+
+
 def _runs_code(operation: Operation) -> bool:
     return not operation.reduces_to_sql or isinstance(operation, SeparateDatabaseAndState)
 
 
 def _applies_to(connection: BaseDatabaseWrapper, app_label: str) -> bool:
-    return connection.vendor == "postgresql" and router.allow_migrate(connection.alias, app_label)
+    return (
+        connection.vendor == "postgresql"
+        and tenants.get_tenant_schema(connection) is None
+        and router.allow_migrate(connection.alias, app_label)
+    )
 
 
 def _migrate(connection: BaseDatabaseWrapper) -> None:

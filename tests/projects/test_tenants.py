@@ -1,4 +1,6 @@
-"""django-tenants, set up as in docs/how-to/middleware.md."""
+"""django-tenants: the lists of apps, and the middleware that the manual gave up to version 1.3."""
+
+import pytest
 
 from tests.projects.project import both_storages
 
@@ -69,3 +71,59 @@ def test_jobs_run_in_the_schema_of_their_tenant(project):
     project.work()
     names = ["awaited", "child", "chunked", "enqueued", "isolated", "on_failure"]
     assert sorted(project.notes()) == [f"{name} {schema}" for name in names for schema in ("north", "south")]
+
+
+APPS = """
+    DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
+    DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+    TENANT_MODEL, TENANT_DOMAIN_MODEL = "shop.Customer", "shop.Domain"
+    SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", "shop"]
+    TENANT_APPS = ["django.contrib.contenttypes"]
+    INSTALLED_APPS = [*SHARED_APPS, "django_belay"]
+"""
+MIGRATE = """
+    from django.core.checks import run_checks
+    from django.core.management import call_command
+    from shop.models import Customer
+
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    if not Customer.objects.exists():
+        Customer(schema_name="north").save(verbosity=0)
+    print(*(f"{message.id} {message.is_serious()}" for message in run_checks(databases=["default"])))
+"""
+TABLES = "SELECT schemaname::text FROM pg_tables WHERE tablename = 'belay_jobs'"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("tenant_apps", [[], ["django_belay"]])
+def test_migrate_creates_the_tables_once_the_app_is_shared(project, tenant_apps):
+    project.write("shop/models.py", MODELS)
+    settings = f"{APPS}    TENANT_APPS += {tenant_apps}\n"
+    project.create(JOBS, settings, migrate=False, QUEUES={"default": 1, "chunks": 1})
+    assert project.python(MIGRATE) == "belay.W045 False"
+    assert project.sql(TABLES) == []
+
+    settings += '    SHARED_APPS += ["django_belay.apps.BelayConfig"]\n'
+    project.create(JOBS, settings, migrate=False, QUEUES={"default": 1, "chunks": 1})
+    assert project.python(MIGRATE) == ""
+    assert project.sql(TABLES) == [("public",)]
+    project.python("with schema_context('north'): plain.enqueue('kept')")
+
+    # A database that has its tables is left as its administrator has tuned it.
+    project.sql("ALTER TABLE belay_jobs SET (autovacuum_vacuum_scale_factor = 0.123)")
+    assert project.python(MIGRATE) == ""
+    assert "0.123" in str(project.sql("SELECT reloptions FROM pg_class WHERE relname = 'belay_jobs'"))
+    project.work()
+    assert project.notes() == ["kept public"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("storage", ["journal"])
+def test_journal_has_one_outbox_and_needs_no_shared_app(project):
+    project.write("shop/models.py", MODELS)
+    project.create(JOBS, APPS, migrate=False, QUEUES={"default": 1, "chunks": 1})
+    assert "W045" not in project.python(MIGRATE)
+    project.sql("DROP TABLE belay_outbox")
+    project.manage("migrate_schemas", "--tenant")
+    project.manage("migrate_schemas", "--shared")
+    assert project.sql(TABLES.replace("belay_jobs", "belay_outbox")) == [("public",)]

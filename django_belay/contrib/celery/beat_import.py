@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from celery import Celery
 from celery.schedules import crontab, maybe_schedule
 from django.conf import settings
+from django.db import connections
 from django_celery_beat.models import PeriodicTask
 
 from django_belay import Unique, client, conf, schedules
@@ -22,7 +23,7 @@ from django_belay.contrib.celery.beat_rows import (
     to_aware,
 )
 from django_belay.contrib.celery.beat_timing import convert_timing
-from django_belay.db import storage_for_client
+from django_belay.db import storage_for_client, tenants
 from django_belay.exceptions import InvalidCron, StorageError
 from django_belay.schedules import Schedule
 
@@ -92,6 +93,9 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
         details.append(f"expires does not end the schedule. Its tasks are revoked after {task.expires}.")
     if (queue := options["queue"]) not in conf.served_queues(conf.get()):
         details.append(f'Add the queue {queue!r} to BELAY["QUEUES"], or run a worker with --queue {queue}.')
+    schema = tenants.get_tenant_schema(connections[tenants.get_alias()])
+    if schema is not None and "_schema_name" not in input["options"]["headers"]:  # tenant-schemas-celery's
+        details.append(f"It will run in the public schema until you add the tenant {schema!r} to its meta.")
     if task.description:
         details.append("description is not imported.")
     return ["import", *details]

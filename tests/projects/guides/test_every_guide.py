@@ -1,7 +1,7 @@
 """Every how-to guide with code has a test that runs it."""
 
 from tests.integration.repository.tutorial import blocks
-from tests.projects.guides import test_durable, test_integrations, test_jobs, test_operations
+from tests.projects.guides import test_durable, test_integrations, test_jobs, test_operations, test_tenants
 from tests.projects.guides.guide import GUIDES
 
 #: Run by tests/integration/contrib/test_model_clients.py.
@@ -9,7 +9,7 @@ TESTED_ELSEWHERE = {"model-clients"}
 
 
 def test_every_guide_with_code_has_a_test():
-    modules = (test_durable, test_integrations, test_jobs, test_operations)
+    modules = (test_durable, test_integrations, test_jobs, test_operations, test_tenants)
     tests = {name for module in modules for name in vars(module)}
     pages = {page.stem for page in GUIDES.glob("*.md") if list(blocks(page))}
     assert {page for page in pages if f"test_{page.replace('-', '_')}" not in tests} == TESTED_ELSEWHERE

@@ -8,8 +8,6 @@ from datetime import timedelta
 import django
 import pytest
 
-from tests.projects import test_tenants
-
 pytestmark = pytest.mark.slow
 
 #: Settings for a page whose jobs have ``...`` as their body. The test's ``body()`` runs in its place.
@@ -214,34 +212,29 @@ def test_async(guide):
 def test_middleware(guide):
     jobs = """
         from django_belay import Chunk
-        from django_tenants.utils import schema_context
+        from shop.middleware import request_id
 
         @job
-        def schema():
-            return query("SELECT current_schema()")
+        def current():
+            return request_id.get()
 
         @job
         async def answer():
             return 42
 
         @job(queue="chunks", chunk=Chunk(size=1))
-        def tenants(ctx, items: list[dict]):
-            return [member.meta["tenant"] for member in ctx.jobs]
+        def chunked(ctx, items: list[dict]):
+            return [member.meta["request_id"] for member in ctx.jobs]
     """
-    settings = test_tenants.SETTINGS + "    BELAY['QUEUES'] = {'default': 10, 'chunks': 1}\n"
-    settings += "    BELAY['MIDDLEWARE'] = ['shop.middleware.log_result']\n"
-    guide.project.sql("CREATE SCHEMA north; CREATE SCHEMA south")
-    guide.open(
-        "middleware.md",
-        files={"shop/models.py": test_tenants.MODELS},
-        jobs=jobs,
-        settings=settings,
-        worker=False,
-    )
+    settings = """
+        BELAY["QUEUES"] = {"default": 10, "chunks": 1}
+        BELAY["MIDDLEWARE"] = ["shop.middleware.log_result"]
+    """
+    guide.open("middleware.md", jobs=jobs, settings=settings, worker=False)
     guide.project.start_worker("-v2")
     guide.execute("""
-        with schema_context("north"):
-            handles = [schema.enqueue(), schema.using(meta={"tenant": "south"}).enqueue(), tenants.enqueue()]
+        request_id.set("north")
+        handles = [current.enqueue(), current.using(meta={"request_id": "south"}).enqueue(), chunked.enqueue()]
     """)
     assert guide("[handle.result(60) for handle in handles]") == ["north", "south", "north"]
     assert guide("answer.enqueue().result(60)") == 42
