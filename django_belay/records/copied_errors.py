@@ -1,23 +1,22 @@
-"""Remove the error of an erased child job from the data of its ancestors.
+"""Remove the errors of an erased child job from its ancestors.
 
-A parent gets its child's error in an exception whose message is ``Job 7 (greet) failed on attempt 1 of 1: TEXT``. That
-message reaches the parent's errors, log and recorded failures, and then its own parent's. Each copy is found by the
-words before ``TEXT``, so it doesn't matter whether ``TEXT`` has been quoted or shortened, or the child was retried since.
+The rule depends on where a value is stored:
+
+- An error that an ancestor raised may quote the child's in any form, so it loses its message and its traceback.
+- Every other value belongs to the application, and loses only the copies that ``error_copies.py`` finds in it.
 """
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from django_belay.contract import envelope
-from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import is_terminal
-from django_belay.records.reserved import ERASED_MARKER, LOG_SIGNAL, STATE_SIGNAL, STEP_ERRORS
+from django_belay.records.error_copies import Copies, Failure, erase_entries, list_failures, list_texts
+from django_belay.records.messages import get_first_id
+from django_belay.records.reserved import LOG_SIGNAL, SPAWN, STATE_SIGNAL, STEP_ERRORS
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
@@ -25,108 +24,103 @@ logger = get_logger("django_belay.client")
 #: The signals in which a job describes itself. Others were sent to it, and a replay may read them.
 SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, STEP_ERRORS)
 
-# A traceback omits the middle of a long message, which may be where it names the child. The rest has no known owner.
-_SHORTENED: Final = re.compile(r"( child jobs did not succeed: .*?…\n…).*", re.DOTALL)
-# The ``errors`` of an erased job, as ``stored_exceptions.py`` encodes an attribute.
-_ERASED_PAIR: Final = ["tuple", [["str", json.dumps("error")], ["str", json.dumps(ERASED_MARKER)]]]
-_ERASED_ATTRIBUTE: Final = ["list", [["dict", [_ERASED_PAIR]]]]
-
 
 class Data(NamedTuple):
     """One stored value of a job. That of a step or a result is encoded, and the others are JSON.
 
     Attributes:
         key: What the backend needs to find the row of a step, an event or a signal.
+        name: The name of a step or a signal.
     """
 
     place: Literal["errors", "result", "step", "event", "signal"]
     key: str
     value: JSON
+    name: str = ""
 
     @property
     def is_encoded(self) -> bool:
         return self.place in ("step", "result")
 
+    @property
+    def is_errors(self) -> bool:
+        return self.place == "errors" or (self.place, self.name) == ("signal", STEP_ERRORS)
 
-def list_changes(
-    links: Sequence[Job], ancestors: Sequence[Job], read: Callable[[int], Iterable[Data]]
-) -> Iterator[tuple[int, Data]]:
-    """Yield an ancestor's ID and a new value for each copy of the error of a job that is being erased.
+
+#: Returns a job's steps in the order of recording, its events and its ``SIGNALS``. It may omit a step or an event
+#: whose stored form contains none of the given strings.
+Reader = Callable[[int, Sequence[str]], Iterable[Data]]
+
+
+def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -> Iterator[tuple[int, Data]]:
+    """Yield an ancestor's ID and a new value for each value that may hold the error of a job that is being erased.
 
     Step values and results stay while an ancestor is unfinished, because a replay must read what earlier runs did.
 
     Args:
         links: The job and its continuations, before they are erased.
-        read: Returns the steps, events and ``SIGNALS`` of a job.
     """
+    if not ancestors:
+        return
+    child = Failure(frozenset(link.id for link in links), links[-1].kind, links[-1].errors)
+    children = [job for job in ancestors if job.parent_id is not None]
+    lineage = [
+        child,
+        *(Failure(frozenset({job.id, get_first_id(job)}), job.kind, job.errors) for job in children),
+    ]
 
-    def list_data(job: Job) -> Iterable[Data]:
-        return Data("errors", "", job.errors), Data("result", "", job.result), *read(job.id)
+    def list_data(copies: Copies) -> Iterator[tuple[Job, Data]]:
+        for job in ancestors:
+            own = Data("errors", "", job.errors), Data("result", "", job.result)
+            for data in (*own, *read(job.id, copies.clues)):
+                if not data.is_encoded:
+                    yield job, data
+                elif data.value and not envelope.is_etf(data.value) and copies.may_be_in(data.value):
+                    yield job, data._replace(value=envelope.decode_or_opaque(data.value))
 
-    eraser = _Eraser(links)
-    # A job that has succeeded is in a list of failures only if its parent saw it fail before it was retried.
-    eraser.cuts_shortened = links[-1].state != "succeeded" or any(
-        eraser.erase_data(data) != data.value for job in ancestors for data in list_data(job)
-    )
+    # The child may have been retried or erased since its ancestors recorded its failure.
+    without_errors = [failure._replace(errors=[]) for failure in lineage]
+    by_id = Copies(without_errors)
+    values = [data.value for _, data in list_data(by_id)]
+    recorded = list(list_failures(values, lineage))
+    was_seen = Copies(without_errors[:1], cuts_shortened=False).erase(values) != values
+    if not was_seen and (links[-1].state == "succeeded" or not list_texts(child.errors)):
+        return
+
+    copies, lasting = Copies([*lineage, *recorded]), Copies([*without_errors, *recorded])
+    ids = {pk for failure in lineage for pk in failure.ids}
     unfinished = next((job for job in ancestors if not is_terminal(job.state)), None)
-    has_kept = False
-    for job in ancestors:
-        for data in list_data(job):
-            value = eraser.erase_data(data)
-            if value == data.value:
-                continue
-            if data.is_encoded and unfinished:
-                has_kept = True
-            else:
-                yield job.id, data._replace(value=value)
-    if unfinished and has_kept:
+    spawners: set[int] = set()
+    kept: set[int] = set()
+    for job, data in list_data(copies):
+        if _is_spawn(data, ids):
+            spawners.add(job.id)
+        # Before the spawn, a step with the child's message is its source, such as an address, and not a copy.
+        is_earlier = data.place == "step" and job.id not in spawners
+        value = (by_id if is_earlier else copies).erase(
+            erase_entries(data.value) if data.is_errors else data.value
+        )
+        if value == data.value:
+            continue
+        if not data.is_encoded:
+            yield job.id, data._replace(value=value)
+        elif not unfinished:
+            yield job.id, data._replace(value=envelope.encode(value))
+        else:
+            # Once the child's messages are gone, only the recorded ones can be searched for.
+            kept.add(links[0].id if lasting.erase(data.value) == value else job.id)
+    if unfinished and kept:
         logger.warning(
-            "The error of job %s remains in a step history, because job %s may still replay it. Erase job %s again "
-            "once that job has finished.",
+            "The error of job %s remains in a step history, because job %s may still replay it. %s once that job "
+            "has finished.",
             links[0].id,
             unfinished.id,
-            links[0].id,
+            " and ".join(
+                f"erase job {pk}" + " again" * (pk in child.ids) for pk in sorted(kept)
+            ).capitalize(),
         )
 
 
-class _Eraser:
-    def __init__(self, links: Sequence[Job]) -> None:
-        self.cuts_shortened = False
-        self._ids = [link.id for link in links]
-        errors = links[-1].errors
-        last = errors[-1] if isinstance(errors, list) and errors and isinstance(errors[-1], dict) else {}
-        texts = (format_error_entry(last), str(last.get("reason") or ""), ERASED_MARKER)
-        # A list of failures omits the period of each. A copy that differs in another way has no known end.
-        known = "|".join(re.escape(text.removesuffix(".")) for text in texts if text.removesuffix("."))
-        ids, kind = "|".join(map(str, self._ids)), re.escape(links[-1].kind)
-        start = rf"Job (?:{ids}) \({kind}\) (?:failed on attempt \d+ of \d+|was cancelled): "
-        self._message = re.compile(rf"({start})(?:(?:{known})\.?(?=$|\n|; |['\"])|.*)", re.DOTALL)
-
-    def erase_data(self, data: Data) -> JSON:
-        return self.erase_encoded(data.value) if data.is_encoded else self.erase(data.value)
-
-    def erase_encoded(self, data: bytes | None) -> bytes | None:
-        if data is None or envelope.is_etf(data) or not any(b"%d" % pk in data for pk in self._ids):
-            return data
-        value = envelope.decode_or_opaque(data)
-        erased = self.erase(value)
-        return data if erased == value else envelope.encode(erased)
-
-    def erase(self, value: JSON) -> JSON:
-        match value:
-            case str():
-                replacement = rf"\1{ERASED_MARKER}"
-                erased = self._message.sub(replacement, value)
-                return _SHORTENED.sub(replacement, erased) if self.cuts_shortened else erased
-            case ["str", str(quoted)] if quoted.startswith('"'):  # An attribute of a recorded exception.
-                with suppress(ValueError):
-                    text = json.loads(quoted)
-                    erased = self.erase(text)
-                    return value if erased == text else ["str", json.dumps(erased)]
-            case {"job_id": int(job_id), "errors": [_, *_], "max_attempts": _} if job_id in self._ids:
-                return {**value, "errors": [{"error": ERASED_MARKER}]}  # The child's recorded outcome.
-            case {"job_id": ["int", str(job_id)], "errors": list()} if job_id in map(str, self._ids):
-                value = {**value, "errors": _ERASED_ATTRIBUTE}  # The attributes of a recorded JobError.
-        if isinstance(value, dict):
-            return {key: self.erase(item) for key, item in value.items()}
-        return [self.erase(item) for item in value] if isinstance(value, list) else value
+def _is_spawn(data: Data, ids: Collection[int]) -> bool:
+    is_spawn = data.place == "step" and data.name.startswith(SPAWN) and isinstance(data.value, list)
+    return is_spawn and any(pk in data.value for pk in ids)

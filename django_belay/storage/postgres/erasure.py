@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from django_belay.contract.job import Job
@@ -22,15 +22,15 @@ def erase(job_id: int, transaction: Transaction) -> Rows:
         "erase_payload", {"job_id": job_id, "deleted": list(deleted), "emptied": list(emptied)}
     )
     if ancestors and states and states[0][1] is not None:
-        read = partial(_read_data, transaction, [link.id for link in links])
-        for ancestor_id, (place, key, value) in list_changes(links, ancestors, read):
+        read = partial(_read_data, transaction)
+        for ancestor_id, (place, key, value, _) in list_changes(links, ancestors, read):
             data, text = (value, None) if isinstance(value, bytes) else (None, json_text(value))
             params = {"job_id": ancestor_id, "place": place, "key": key, "data": data, "json": text}
             transaction.send("replace_job_data", params)
     return states
 
 
-def _read_data(transaction: Transaction, child_ids: list[int], job_id: int) -> Iterator[Data]:
-    params = {"job_id": job_id, "child_ids": child_ids, "signals": list(SIGNALS)}
-    for place, key, data, payload in transaction.run("find_job_data", params):
-        yield Data(place, key, payload if data is None else bytes(data))
+def _read_data(transaction: Transaction, job_id: int, clues: Sequence[str]) -> Iterator[Data]:
+    params = {"job_id": job_id, "clues": list(clues), "signals": list(SIGNALS)}
+    for place, key, data, payload, _ in transaction.run("find_job_data", params):
+        yield Data(place, key, payload if data is None else bytes(data), key)

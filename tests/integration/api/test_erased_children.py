@@ -1,5 +1,6 @@
 """Erasing a child job removes its error from its ancestors, without changing what an unfinished one replays."""
 
+import json
 import logging
 from contextlib import suppress
 
@@ -7,7 +8,7 @@ import pytest
 
 from django_belay import client, job, step
 from django_belay.db import storage_for_client
-from django_belay.exceptions import ChildrenFailed, JobFailed
+from django_belay.exceptions import ChildrenFailed, JobError, JobFailed
 from django_belay.testing import override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import do, done, finish, last_error, start
@@ -27,6 +28,11 @@ def greet(ctx, name: str):
 @job(kind="erased.middle", max_attempts=1)
 def middle(ctx, name: str):
     ctx.call(greet, name)
+
+
+@job(kind="erased.rewords", max_attempts=1)
+def rewords(ctx, name: str):
+    raise RuntimeError(describe_failure(ctx, name).upper())
 
 
 @job(kind="erased.recovers", max_attempts=2)
@@ -62,6 +68,39 @@ def has_a_grandchild(ctx, name):
     do("rest")
 
 
+def quotes_in_its_error(ctx, name):
+    try:
+        ctx.call(greet, name)
+    except JobError as error:
+        ctx.fail(f"Stopped, because {get_message(error)}")
+
+
+def quotes_in_its_data(ctx, name):
+    try:
+        ctx.call(greet, name)
+    except JobError as error:
+        message = get_message(error)
+        logger.warning("%s", f"{'Skipped. ' * 20} {message}")
+        ctx.emit({"skipped": message})
+        ctx.publish([repr(message), json.dumps(message)])
+        return [do(message), error.errors]
+
+
+def quotes_in_a_step(ctx, name):
+    return step(describe_failure)(ctx, name)
+
+
+def describe_failure(ctx, name):
+    try:
+        ctx.call(greet, name)
+    except JobError as error:
+        return get_message(error)
+
+
+def get_message(error):
+    return error.errors[-1].get("error") or error.errors[-1]["reason"]
+
+
 def read_all(job_id):
     storage = storage_for_client().storage
     row = storage.get_job(job_id)
@@ -75,7 +114,10 @@ def get_child(name):
 
 
 @pytest.mark.parametrize("name", ["Ada Byron", 'cancel "Ada Byron"', "é'\n" * 900 + "Ada Byron"], ids=len)
-@pytest.mark.parametrize("function", [fails, wraps, carries_on, has_a_grandchild])
+@pytest.mark.parametrize(
+    "function",
+    [fails, wraps, carries_on, has_a_grandchild, quotes_in_its_error, quotes_in_its_data, quotes_in_a_step],
+)
 @override_belay(JOB_LOGS=True)
 def test_error_is_removed_wherever_it_was_copied(function, name):
     parent = start(lambda ctx: function(ctx, name), max_attempts=1)
@@ -86,6 +128,74 @@ def test_error_is_removed_wherever_it_was_copied(function, name):
     child.erase_payload()
     for data in map(read_all, ids):
         assert (text in data, "Byron" in data, "é'" in data, "$erased" in data) == (False, False, False, True)
+
+
+@override_belay(JOB_LOGS=True)
+def test_reworded_error_is_removed_from_every_ancestor():
+    name = "Ada Byron"  # A traceback shows the line of the call.
+
+    def main(ctx):
+        try:
+            step(lambda: ctx.call(rewords, name))()
+        except JobError as error:
+            logger.exception("Skipped.")
+            return [do(get_message(error)), str(error), "Other data"]
+
+    parent = start(main)
+    assert finish(parent) == "succeeded"
+    child = get_child(name)
+    ids = (parent.id, child.job.parent_id)
+    assert all("BYRON" in read_all(pk) for pk in ids)
+    child.erase_payload()
+    for pk in ids:
+        assert "BYRON" not in read_all(pk).upper()
+    assert parent.refresh().result(timeout=0)[::2] == ["$erased", "Other data"]
+    [entry] = client.get(child.job.parent_id).job.errors
+    assert (entry["type"], entry["error"], entry["attempt"]) == ("RuntimeError", "$erased", 1)
+    assert entry["location"].endswith("in rewords")
+
+
+def test_rule_does_not_depend_on_the_words_of_a_message():
+    def main(ctx):
+        with suppress(JobError):
+            ctx.call(greet, "Ada B")
+        return f"Auftrag {get_child('Ada B').id} (erased.greet) ist gescheitert: ADA B"
+
+    parent = start(main)
+    get_child("Ada B").erase_payload()
+    assert parent.refresh().result(timeout=0).endswith("ist gescheitert: $erased")
+
+
+@pytest.mark.parametrize(("message", "copy"), [("declined", "declined"), ("ada@example.org", "$erased")])
+@override_belay(JOB_LOGS=True)
+def test_data_that_may_not_be_a_copy_stays(message, copy):
+    child = programs.deploy(lambda ctx: ctx.fail(message), kind="erased.declines")
+
+    def main(ctx):
+        do(message)
+        logger.warning("Charging the customer.")
+        with suppress(JobError):
+            ctx.call(child)
+        return {"status": message, "count": 3}
+
+    parent = start(main)
+    [handle] = client.list_jobs(kind="erased.declines")
+    steps = storage_for_client().storage.get_steps(parent.id)
+    handle.erase_payload()
+    assert parent.refresh().result(timeout=0) == {"status": copy, "count": 3}
+    assert storage_for_client().storage.get_steps(parent.id)[0] == steps[0]
+    assert "Charging the customer." in read_all(parent.id)
+
+
+def test_child_without_a_message_leaves_its_parents_error_alone():
+    def main(ctx):
+        ctx.spawn("wait", programs.deploy(lambda ctx: ctx.fail("budget_exceeded"), kind="erased.code"), {})
+        raise ValueError("An error of its own.")
+
+    parent = start(main, max_attempts=1)
+    [child] = client.list_jobs(kind="erased.code")
+    child.erase_payload()
+    assert last_error(parent) == "An error of its own."
 
 
 def test_errors_of_other_children_stay():
@@ -137,6 +247,22 @@ def test_unfinished_parent_replays_the_message_that_it_caught(caplog):
     assert (finish(parent), parent.job.errors, len(done)) == ("succeeded", [], 1)
     child.erase_payload()
     assert "Ada B" not in read_all(parent.id)
+
+
+def test_second_erasure_finds_a_quote_by_the_recorded_outcome(caplog):
+    parent = start(lambda ctx: [quotes_in_its_data(ctx, "Ada B"), ctx.wait_signal("go")])
+    child = get_child("Ada B")
+    child.erase_payload()
+    assert (finish(parent), parent.job.errors) == ("succeeded", [])
+    assert (f"Erase job {child.id} again once" in caplog.text, "Ada B" in read_all(parent.id)) == (True, True)
+    child.erase_payload()
+    assert "Ada B" not in read_all(parent.id)
+
+
+def test_warning_names_the_parent_if_a_second_erasure_would_not_find_its_quote(caplog):
+    parent = start(lambda ctx: [quotes_in_a_step(ctx, "Ada B"), ctx.wait_signal("go")])
+    get_child("Ada B").erase_payload()
+    assert f"Erase job {parent.id} once that job has finished." in caplog.text
 
 
 def test_retried_parent_reads_its_erased_records():

@@ -26,7 +26,7 @@ def erase(txn: Transaction, link_ids: Sequence[int]) -> None:
     """Erase the links of a finished job."""
     links = [row_to_job(txn.get(pk)) for pk in link_ids]
     ancestors = _list_ancestors(txn, links[-1]) if any(link.errors for link in links) else []
-    for job_id, (place, key, value) in list_changes(links, ancestors, partial(_read_data, txn)):
+    for job_id, (place, key, value, _) in list_changes(links, ancestors, partial(_read_data, txn)):
         stored = pack(value) if isinstance(value, bytes) else value
         match place:
             case "errors" | "result":
@@ -45,16 +45,16 @@ def _list_ancestors(txn: Transaction, job: Job) -> list[Job]:
     return list(found.values())
 
 
-def _read_data(txn: Transaction, job_id: int) -> Iterator[Data]:
+def _read_data(txn: Transaction, job_id: int, _clues: Sequence[str]) -> Iterator[Data]:
     state = txn.memory.state
-    for key, step in txn.memory.list_steps(job_id):
-        yield Data("step", key, unpack(step["value"]))
+    for key, step in sorted(txn.memory.list_steps(job_id), key=lambda item: item[1]["seq"]):
+        yield Data("step", key, unpack(step["value"]), step["name"])
     for key, event in state.events.find_rows(job_id):
         yield Data("event", key, event["payload"])
     for key in state.signals.list_keys(names.job_scope(job_id)):
         signal = txn.table_row("signals", key)
         if signal and signal["name"] in SIGNALS:
-            yield Data("signal", key, signal["payload"])
+            yield Data("signal", key, signal["payload"], signal["name"])
 
 
 def _erase_link(txn: Transaction, row: Row) -> None:

@@ -1,0 +1,181 @@
+"""Find and replace the copies of jobs' errors in a JSON value.
+
+A copy is a recorded outcome or ``JobError`` with the job's ID, a message that introduces the error with the job's ID
+and kind, or the text of one of the job's error entries.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from django_belay.contract.error_entry import format_error_entry
+from django_belay.contract.job import JSON
+from django_belay.contract.outcome import CANCEL_REQUESTED
+from django_belay.contract.settlement import DOOMED
+from django_belay.exceptions import BudgetExceeded, ChildrenFailed, JobCancelled, JobFailed
+from django_belay.records.reserved import ERASED_MARKER
+
+#: A shorter message, such as that of ``KeyError(0)``, also occurs in values that have nothing to do with it.
+MIN_LENGTH: Final = 12
+
+_TEXT_KEYS: Final = ("error", "reason", "detail", "traceback")
+#: The values of those keys that describe a state. The engine reads them.
+_CODES: Final = ("lease_expired", "budget_exceeded", "cancelled", CANCEL_REQUESTED, DOOMED)
+#: The errors whose messages the engine composes from those of child jobs, each with its introduction.
+_COMPOSED: Final = [
+    f"{cls.__module__}.{cls.__name__}" for cls in (ChildrenFailed, JobFailed, JobCancelled, BudgetExceeded)
+]
+#: How ``job_error()`` introduces an error: the job's ID, its kind in parentheses, and a phrase up to a colon.
+_INTRODUCTION: Final = r"(?<!\d)(?:{ids}) \({kind}\) [^:\n]+: "
+_ANY_INTRODUCTION: Final = re.compile(_INTRODUCTION.format(ids=r"\d+", kind=r"[^()\n]+"))
+#: What a traceback has in place of the middle of a long message.
+_GAP: Final = "…\n…"
+#: The characters that every encoding stores as they are.
+_PLAIN: Final = re.compile(r"[A-Za-z0-9 .,:;@_-]+")
+# The ``errors`` of an erased job, as ``stored_exceptions.py`` encodes an attribute.
+_ERASED_PAIR: Final = ["tuple", [["str", json.dumps("error")], ["str", json.dumps(ERASED_MARKER)]]]
+_ERASED_ATTRIBUTE: Final = ["list", [["dict", [_ERASED_PAIR]]]]
+
+
+class Failure(NamedTuple):
+    """The error entries of a job, which has an ID for each continuation."""
+
+    ids: frozenset[int]
+    kind: str
+    errors: JSON
+
+
+def _list_entries(errors: JSON) -> list[dict[str, JSON]]:
+    return [entry for entry in errors if isinstance(entry, dict)] if isinstance(errors, list) else []
+
+
+def _read_texts(entry: JSON) -> dict[str, str]:
+    """Return the members of an error entry that the job's own code may have worded."""
+    if not isinstance(entry, dict) or entry.get("type") in _COMPOSED:
+        return {}
+    return {
+        key: entry[key] for key in _TEXT_KEYS if isinstance(entry.get(key), str) and entry[key] not in _CODES
+    }
+
+
+def list_texts(errors: JSON) -> list[str]:
+    """Return the messages and tracebacks of error entries."""
+    texts = (entry.get(key) for entry in _list_entries(errors) for key in _TEXT_KEYS)
+    return [text for text in texts if isinstance(text, str) and text not in _CODES]
+
+
+def erase_entries(errors: JSON) -> JSON:
+    """Return error entries without the texts that the job's own code may have worded."""
+    if not isinstance(errors, list):
+        return errors
+    return [
+        entry | dict.fromkeys(texts, ERASED_MARKER) if (texts := _read_texts(entry)) else entry
+        for entry in errors
+    ]
+
+
+def list_failures(value: JSON, jobs: Sequence[Failure]) -> Iterator[Failure]:
+    """Yield the outcomes of these jobs that are recorded in a value."""
+    match value:
+        case {"job_id": int(job_id), "errors": errors, "max_attempts": _}:
+            yield from (job._replace(errors=errors) for job in jobs if job_id in job.ids)
+        case dict():
+            yield from list_failures(list(value.values()), jobs)
+        case list():
+            for item in value:
+                yield from list_failures(item, jobs)
+
+
+class Copies:
+    """The copies of some failures: first that of the erased job, and then those of the jobs above it.
+
+    Attributes:
+        clues: Strings of which the stored form of a copy contains at least one.
+    """
+
+    def __init__(self, failures: Sequence[Failure], *, cuts_shortened: bool = True) -> None:
+        self._erased_ids = failures[0].ids
+        self._cuts_shortened = cuts_shortened
+        self._ids = {pk for failure in failures for pk in failure.ids}
+        texts: set[str] = set()
+        endings = {ERASED_MARKER}
+        jobs = {(failures[0].ids, failures[0].kind)}
+        for failure in failures:
+            for entry in _list_entries(failure.errors):
+                # The composed error of a job above keeps the parts about its other children.
+                own = list_texts([entry]) if failure.ids == self._erased_ids else _read_texts(entry).values()
+                texts |= {text for text in own if len(text) >= MIN_LENGTH and text != entry.get("type")}
+                if own:
+                    jobs.add((failure.ids, failure.kind))
+                    endings |= {format_error_entry(entry), str(entry.get("reason") or "")}
+        self._texts = _list_quoted_forms(texts)
+        plain = {max(_PLAIN.findall(text[: MIN_LENGTH * 4]), key=len, default="") for text in texts}
+        self.clues = sorted({*map(str, self._ids), *plain})
+        starts = (
+            _INTRODUCTION.format(ids="|".join(map(str, ids)), kind=re.escape(kind)) for ids, kind in jobs
+        )
+        # A list of failures omits the period of each. A copy that differs in another way has no known end.
+        known = map(re.escape, _list_quoted_forms({text.removesuffix(".") for text in endings} - {""}))
+        self._introduced = re.compile(
+            rf"({'|'.join(starts)})(?:(?:{'|'.join(known)})\.?(?=$|\n|; |['\"])|.*)", re.DOTALL
+        )
+
+    def may_be_in(self, data: bytes) -> bool:
+        return any(clue.encode() in data for clue in self.clues)
+
+    def erase(self, value: JSON) -> JSON:
+        """Return a value with a marker in place of each copy."""
+        match value:
+            case str():
+                return self._erase_text(value)
+            case ["str", str(quoted)] if quoted.startswith('"'):  # An attribute of a recorded exception.
+                with suppress(ValueError):
+                    text = json.loads(quoted)
+                    erased = self._erase_text(text)
+                    return value if erased == text else ["str", json.dumps(erased)]
+            case {"job_id": int(job_id), "errors": [_, *_], "max_attempts": _} if job_id in self._ids:
+                is_erased = job_id in self._erased_ids  # A recorded outcome.
+                errors = [{"error": ERASED_MARKER}] if is_erased else erase_entries(value["errors"])
+                value = {**value, "errors": errors}
+            case {"job_id": ["int", str(job_id)], "errors": list()} if job_id in map(str, self._erased_ids):
+                value = {**value, "errors": _ERASED_ATTRIBUTE}  # The attributes of a recorded JobError.
+        if isinstance(value, dict):
+            return {key: self.erase(item) for key, item in value.items()}
+        return [self.erase(item) for item in value] if isinstance(value, list) else value
+
+    def _erase_text(self, text: str) -> str:
+        text = self._introduced.sub(rf"\1{ERASED_MARKER}", text)
+        if self._cuts_shortened:
+            text = _cut_shortened(text)
+        for known in self._texts:
+            text = _replace(text, known)
+        return text
+
+
+def _list_quoted_forms(texts: set[str]) -> list[str]:
+    """Return the texts, also as ``repr()`` and JSON escape them, longest first."""
+    forms = {form for text in texts for form in (text, repr(text)[1:-1], json.dumps(text)[1:-1])}
+    return sorted(forms, key=lambda form: (-len(form), form))
+
+
+def _replace(text: str, known: str) -> str:
+    """Replace each occurrence of ``known``, including one that a size limit has cut short with an ellipsis."""
+    *parts, last = text.replace(known, ERASED_MARKER).split("…")
+    for index, part in enumerate(parts):
+        start = part.find(known[:MIN_LENGTH])
+        while start >= 0 and not known.startswith(part[start:]):
+            start = part.find(known[:MIN_LENGTH], start + 1)
+        if start >= 0:
+            parts[index] = part[:start] + ERASED_MARKER
+    return "…".join([*parts, last])
+
+
+def _cut_shortened(text: str) -> str:
+    """Remove the end of a list of failures whose middle was omitted, because it has no known owner."""
+    first = _ANY_INTRODUCTION.search(text) if _GAP in text else None
+    gap = text.find(_GAP, first.end()) if first else -1
+    return text if gap < 0 else text[:gap] + _GAP + ERASED_MARKER
