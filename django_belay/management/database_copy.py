@@ -6,16 +6,18 @@ read transaction in that time, so the two copies are what a crash of all process
 - A committed row of the outbox is in the database's copy. If the journal's copy lacks it, it is delivered after a restore.
 - The journal may go on changing, but no step or ack in its copy follows a commit that the database's copy lacks.
 
-The copy is written under a hidden name, and is renamed just before the journal's catalog is written.
+The copy is written under a hidden name, and is renamed just before the journal's catalog is written. The catalog
+has the copy's digest, which ties the two together, and the original's mode, because a backup is always private.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +28,7 @@ from django_belay._platform import files
 from django_belay.conf._default_journal import sqlite_file
 from django_belay.exceptions import ConfigurationError, JournalError
 from django_belay.storage.journal.files import disk, layout, writer_process
-from django_belay.storage.journal.files.backup import CopyOptions
+from django_belay.storage.journal.files.backup import CompanionEntry, CopyOptions
 from django_belay.storage.journal.files.filesystem import check_durable
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.rpc.directory import JournalDirectory
@@ -37,6 +39,9 @@ _POLL_S: Final = 0.001
 _PAGES_PER_STEP: Final = 1024
 #: SQLite applies such a file to any database that has the rest of its name.
 _SIDE_FILES: Final = ("-wal", "-shm", "-journal")
+#: The prefixes of SQLite's error names.
+_DAMAGE_ERRORS: Final = ("SQLITE_CORRUPT", "SQLITE_NOTADB")
+_DISK_ERRORS: Final = ("SQLITE_FULL", "SQLITE_IOERR")
 
 
 class DatabaseCopy:
@@ -51,6 +56,8 @@ class DatabaseCopy:
         self._name = os.path.basename(destination)
         #: The copy's current name, if it exists.
         self._created: str | None = None
+        #: The permission bits of the project's database, if they are known.
+        self._mode: int | None = None
 
     @contextmanager
     def open(self, *others: str) -> Iterator[None]:
@@ -72,12 +79,20 @@ class DatabaseCopy:
                         disk.unlink(self._parent, self._created, "copy.database.unlink")
                 raise
 
-    def publish(self) -> None:
+    def fix_moment(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def restore(self, entry: CompanionEntry | None) -> None:
+        raise NotImplementedError
+
+    def publish(self) -> CompanionEntry:
         assert self._created
         is_synced = self._options.durability == "sync"
         with disk.wrap_os_errors(self.destination):
-            if is_synced:
-                with closing(disk.open_file(self._parent, self._created)) as file:
+            with closing(disk.open_file(self._parent, self._created)) as file:
+                digest = disk.compute_sha256(file).hex()
+                self._set_mode(file)
+                if is_synced:
                     disk.fsync(file, "copy.database.fsync")
             self._check_unused()
             disk.rename_new(self._parent, self._created, self._name, "copy.database.rename")
@@ -85,6 +100,10 @@ class DatabaseCopy:
             if is_synced:
                 disk.fsync_dir(self._parent, "copy.database.fsync_dir")
                 disk.fsync_ancestors(self._parent.path, "copy.database.ancestor.fsync_dir")
+        return CompanionEntry(sha256=digest, mode=self._mode)
+
+    def _set_mode(self, file: disk.File) -> None:
+        """Leave the copy private."""
 
     def _check_paths(self, others: tuple[str, ...]) -> None:
         path = self.destination
@@ -135,10 +154,13 @@ class DatabaseCopy:
         try:
             yield
         except self._sqlite.Error as error:
+            raise self._translate(error) from error
+
+    def _translate(self, error: Exception) -> JournalError:
+        advice = "Check the file."
+        if _has_name(error, *_DISK_ERRORS):
             advice = f"Check the file, and the free space for {self.destination}."
-            raise self._error(
-                "database_copy_failed", f"SQLite could not copy the database: {error}", advice
-            ) from error
+        return self._error("database_copy_failed", f"SQLite could not copy the database: {error}", advice)
 
     def _error(self, code: str, finding: str, advice: str) -> JournalError:
         return journal_error("io", code, path=self.source, finding=finding, advice=advice)
@@ -153,6 +175,7 @@ class DatabaseBackup(DatabaseCopy):
 
     @contextmanager
     def fix_moment(self) -> Iterator[None]:
+        self._mode = files.read_mode(self.source)
         with (
             self._wrap_errors(),
             self._connect(self.source, "mode=rw", timeout_s=LOCK_TIMEOUT_S) as reader,
@@ -174,12 +197,17 @@ class DatabaseBackup(DatabaseCopy):
         report: dict[str, Any] = {"database": self.destination, "write_lock_s": round(self.locked_s, 3)}
         if not self.is_wal:
             report["hint"] = "Writers waited for the whole copy of the database. In WAL mode, they don't."
-        others = [
-            alias
-            for alias, settings in connections.settings.items()
-            if settings["ENGINE"] != databases.ENGINE and sqlite_file(alias) != self.source
-        ]
-        return {**report, "databases_not_copied": others} if others else report
+        aliases = [alias for alias, one in connections.settings.items() if one["ENGINE"] != databases.ENGINE]
+        others = [alias for alias in aliases if sqlite_file(alias) != self.source]
+        if others:
+            report["databases_not_copied"] = others
+        try:
+            paths = {path for alias in aliases if alias not in others for path in _list_open_files(alias)}
+        except Exception as error:  # Connecting runs the project's code, and the backup is already complete.
+            return {**report, "attached_databases_not_listed": f"{type(error).__name__}: {error}"}
+        if attached := sorted(paths - {self.source}):
+            report["attached_databases_not_copied"] = attached
+        return report
 
     def _lock(self, connection: Any) -> None:
         deadline = time.monotonic() + LOCK_TIMEOUT_S
@@ -188,7 +216,7 @@ class DatabaseBackup(DatabaseCopy):
                 connection.execute("BEGIN IMMEDIATE")
                 return
             except self._sqlite.OperationalError as error:
-                if not getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+                if not _has_name(error, "SQLITE_BUSY"):
                     raise
             if time.monotonic() >= deadline:
                 finding = (
@@ -208,15 +236,67 @@ class DatabaseBackup(DatabaseCopy):
 class DatabaseRestore(DatabaseCopy):
     """A copy of a backup, which is checked but never changed."""
 
-    @contextmanager
-    def fix_moment(self) -> Iterator[None]:
-        yield
+    _has_digest = False
+    _unchecked_tables: tuple[str, ...] = ()
+
+    def restore(self, entry: CompanionEntry | None) -> None:
+        if entry is not None:
+            self._check_digest(entry.sha256)
+            self._has_digest, self._mode = True, entry.mode
         with self._wrap_errors(), self._connect(self.source, "mode=ro&immutable=1") as reader:
-            [(result,)] = reader.execute("PRAGMA quick_check(1)")
-            if result != "ok" or not reader.execute("SELECT 1 FROM sqlite_master").fetchone():
-                finding = "the copy of the database is empty or damaged"
-                raise self._error("database_damaged", finding, "Restore another backup.")
+            self._check_pages(reader)
             self._copy(reader)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the fields that the command adds to its report."""
+        report: dict[str, Any] = {"database": self.destination}
+        if not self._has_digest:
+            report["hint"] = (
+                "The catalog lists no database. Check that both are from the same backup, and check the "
+                "restored file's permissions."
+            )
+            if self._unchecked_tables:
+                report["tables_not_checked"] = self._unchecked_tables
+        return report
+
+    def _check_digest(self, expected: str) -> None:
+        with disk.wrap_os_errors(self.source), open(self.source, "rb") as file:
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+        if digest != expected:
+            finding = "the database is from another backup than the journal, or has changed since"
+            advice = "Nothing was restored. Use the database that was copied with this catalog."
+            raise self._error("database_mismatch", finding, advice)
+
+    def _check_pages(self, reader: Any) -> None:
+        """Check the whole file, or else each table that needs none of the project's functions and collations."""
+        if not reader.execute("SELECT 1 FROM sqlite_master").fetchone():
+            raise self._damaged()
+        if not self._try_check(reader, None):
+            tables = reader.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+            self._unchecked_tables = tuple(name for (name,) in tables if not self._try_check(reader, name))
+
+    def _try_check(self, reader: Any, table: str | None) -> bool:
+        """Raise an error if SQLite finds damage in a table or the file. Return whether it could run the check."""
+        try:
+            results = reader.execute("SELECT * FROM pragma_quick_check(?)", [table]).fetchall()
+        except self._sqlite.OperationalError as error:
+            if _has_name(error, "SQLITE_ERROR"):  # Damage and failed reads have other codes.
+                return False
+            raise
+        if results != [("ok",)]:
+            raise self._damaged()
+        return True
+
+    def _set_mode(self, file: disk.File) -> None:
+        if self._mode is not None:
+            files.set_mode(file.fd, self._mode)
+
+    def _translate(self, error: Exception) -> JournalError:
+        return self._damaged() if _has_name(error, *_DAMAGE_ERRORS) else super()._translate(error)
+
+    def _damaged(self) -> JournalError:
+        finding = "the copy of the database is empty or damaged"
+        return self._error("database_damaged", finding, "Restore another backup.")
 
 
 def find_database(store: str) -> str:
@@ -235,6 +315,20 @@ def find_database(store: str) -> str:
     if path is None:
         raise ConfigurationError(f"--with-database needs a file, but the database {alias!r} is in memory.")
     return path
+
+
+def _list_open_files(alias: str) -> list[str]:
+    """Return the files of the project's connection, which include those that it attaches when it opens."""
+    connection = connections[alias]
+    with (
+        closing(connection) if connection.connection is None else nullcontext(),
+        connection.cursor() as cursor,
+    ):
+        return [os.path.realpath(path) for _, _, path in cursor.execute("PRAGMA database_list") if path]
+
+
+def _has_name(error: Exception, *prefixes: str) -> bool:
+    return getattr(error, "sqlite_errorname", "").startswith(prefixes)
 
 
 def _get_options() -> conf.JournalOptions:

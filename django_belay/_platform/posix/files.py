@@ -126,6 +126,15 @@ def create(directory_fd: int, name: str) -> int:
     return fd
 
 
+def read_mode(path: str) -> int | None:
+    """Return a file's permission bits, or ``None`` if the system has none."""
+    return os.stat(path).st_mode & 0o777
+
+
+def set_mode(fd: int, mode: int) -> None:
+    os.fchmod(fd, mode)
+
+
 def mkdir(directory_fd: int, name: str) -> None:
     os.mkdir(name, 0o700, dir_fd=directory_fd)
 

@@ -129,6 +129,14 @@ def create(directory_fd: int, name: str) -> int:
     return _open(_join(directory_fd, name), _GENERIC_READ | _GENERIC_WRITE, _CREATE_NEW)
 
 
+def read_mode(path: str) -> int | None:
+    return None
+
+
+def set_mode(fd: int, mode: int) -> None:
+    pass
+
+
 def mkdir(directory_fd: int, name: str) -> None:
     os.mkdir(_join(directory_fd, name))
 

@@ -218,7 +218,7 @@ class Command(PrintingCommand):
                 source, destination, catalog, verify, limits, companion=database, progress=progress
             )
         if database:
-            return {**asdict(report), "database": database.destination}
+            return {**asdict(report), **database.describe()}
         if journal:
             journal.save_restore_time(_now_ms())
         return asdict(report)

@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from django.core.management import CommandError
 from django.db import ConnectionHandler
+from django.db.backends.signals import connection_created
 
 from django_belay.conf import _default_journal
 from django_belay.management import database_copy
 from django_belay.management.commands.belay_journal import Command
 from django_belay.storage.journal.files import backup, failpoints
 from django_belay.storage.journal.files.ownership import acquire
+from tests.compat.previous import MissingCommit, extract
+from tests.prerequisites import missing_tool
 
 from .test_command import FullDisk, run, run_json
 
 STORE, WRITE = "journal/store", "--durability=write"
 BACKUP = ("backup", STORE, "out/store", "out/catalog", "--with-database=out/db", WRITE)
 RESTORE = ("restore", "out/store", STORE, "new.json", "--verify=out/catalog", "--with-database=out/db", WRITE)
+#: The first release with --with-database. Its catalogs list no database.
+RELEASE_1_3 = "5fcda068"
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}
+GENERATED = "(a, b TEXT NOT NULL AS (twice(a)) VIRTUAL)"
+COLLATED = "(a TEXT COLLATE backward UNIQUE)"
 both_modes = pytest.mark.parametrize("mode", ["wal", "delete"])
 
 
@@ -33,13 +43,14 @@ def mode():
 
 
 @pytest.fixture
-def use_databases(monkeypatch):
+def use_databases(monkeypatch, django_db_blocker):
     def use(**databases):
         handler = ConnectionHandler({alias: dict(one) for alias, one in databases.items()})
         for module in (database_copy, _default_journal):
             monkeypatch.setattr(module, "connections", handler)
 
-    return use
+    with django_db_blocker.unblock():
+        yield use
 
 
 @pytest.fixture(autouse=True)
@@ -70,6 +81,23 @@ def try_write(connection):
     except sqlite3.OperationalError:
         return False
     return True
+
+
+def read_mode(path):
+    return os.stat(path).st_mode & 0o777
+
+
+def set_recovery_point(value="catalog_history_only"):
+    """Edit the catalog. By default, make it one that lists no database, like those of 1.3."""
+    catalog = Path("out/catalog")
+    catalog.write_text(json.dumps({**json.loads(catalog.read_text()), "source_rpo": value}))
+
+
+def add_project_table(site, definition):
+    """Add a table that needs a function or a collation of the project."""
+    site.create_function("twice", 1, lambda value: value * 2, deterministic=True)
+    site.create_collation("backward", lambda one, other: (one < other) - (one > other))
+    site.executescript(f"CREATE TABLE own {definition}; INSERT INTO own (a) VALUES ('x')")
 
 
 def move_aside(site):
@@ -106,16 +134,21 @@ def test_writers_wait_for_the_moment_and_without_wal_for_the_database(site, mode
 
 
 @both_modes
-def test_restore_recreates_both_privately(site, mode):
+@pytest.mark.parametrize("permissions", [0o600, 0o664])
+def test_backup_is_private_and_restore_keeps_the_mode(site, mode, permissions):
+    os.chmod("db", permissions)
     umask = os.umask(0)
     try:
         run(*BACKUP)
         assert try_write(site)
         move_aside(site)
-        assert run_json(*RESTORE)[0] == 0
+        code, report = run_json(*RESTORE)
     finally:
         os.umask(umask)
-    assert [os.stat(path).st_mode & 0o777 for path in ("out/db", "db", "journal")] == [0o600, 0o600, 0o700]
+    assert (code, "hint" in report) == (0, False)
+    assert [read_mode(path) for path in ("out/db", "db", "journal")] == [0o600, permissions, 0o700]
+    with closing(sqlite3.connect("db")) as restored:
+        assert restored.execute("PRAGMA journal_mode").fetchall() == [(mode,)]
     assert sorted(os.listdir("out")) == ["catalog", "db", "store"]
     assert count("db") == 1
     assert run_json("verify")[0] == 0
@@ -163,13 +196,58 @@ def test_long_transaction_fails_the_backup(site, monkeypatch):
     assert os.listdir("out") == []
 
 
-@pytest.mark.parametrize("size", [0, 8192])
-def test_truncated_database_is_not_restored(site, size):
+@pytest.mark.parametrize("definition", ["(a)", GENERATED, COLLATED])
+@pytest.mark.parametrize("damage", ["empty", "truncated", "header", "page"])
+def test_damaged_database_is_not_restored(site, definition, damage):
+    add_project_table(site, definition)
     run(*BACKUP)
     move_aside(site)
-    os.truncate("out/db", size)
-    assert run_json(*RESTORE)[1]["refusal"] in ("database_damaged", "database_copy_failed")
+    data = Path("out/db").read_bytes()
+    damaged = {
+        "empty": b"",
+        "truncated": data[:8192],
+        "header": bytes(16) + data[16:],
+        "page": data[:4096] + bytes(4096) + data[8192:],
+    }
+    Path("out/db").write_bytes(damaged[damage])
+    assert run_json(*RESTORE)[1]["refusal"] == "database_mismatch"
+    set_recovery_point()
+    report = run_json(*RESTORE)[1]
+    assert (report["refusal"], "free space" in report["message"]) == ("database_damaged", False)
     assert not any(map(os.path.exists, ("db", STORE)))
+
+
+@pytest.mark.parametrize(
+    "definition", [GENERATED, COLLATED, "(a TEXT COLLATE backward PRIMARY KEY) WITHOUT ROWID"]
+)
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_restore_needs_no_function_or_collation_of_the_project(site, definition, is_listed):
+    add_project_table(site, definition)
+    run(*BACKUP)
+    move_aside(site)
+    if not is_listed:
+        set_recovery_point()
+    code, report = run_json(*RESTORE)
+    assert (code, report.get("tables_not_checked")) == (0, None if is_listed else ["own"])
+    assert count("db") == 1
+
+
+def test_database_of_another_backup_is_not_restored(site):
+    run(*BACKUP)
+    assert try_write(site)
+    run("backup", STORE, "later", "later.json", "--with-database=later.db", WRITE)
+    move_aside(site)
+    assert run_json(*RESTORE, "--with-database=later.db")[1]["refusal"] == "database_mismatch"
+    assert (os.listdir("journal").count("store"), list(Path().glob("*db*"))) == (0, [Path("later.db")])
+    assert run_json(*RESTORE)[0] == 0
+
+
+@pytest.mark.parametrize("entry", [None, {"sha256": 1, "mode": 0o600}, {"sha256": "", "mode": 0o4755}])
+def test_invalid_entry_for_the_database_is_rejected(site, entry):
+    run(*BACKUP)
+    move_aside(site)
+    set_recovery_point({"database": entry})
+    assert run_json(*RESTORE)[1]["refusal"] == "invalid_catalog"
 
 
 @pytest.mark.parametrize("path", ["out/catalog", "out/store", "out/store/db", f"{STORE}/db"])
@@ -206,3 +284,60 @@ def test_store_must_be_the_projects(settings):
 def test_other_databases_are_listed(use_databases):
     use_databases(default=SQLITE, same_file=SQLITE, reports={**SQLITE, "NAME": "reports"})
     assert run_json(*BACKUP)[1]["databases_not_copied"] == ["reports"]
+
+
+def test_attached_databases_are_listed(use_databases):
+    def attach(connection, **_):
+        connection.cursor().execute("ATTACH 'by_receiver' AS b")
+
+    options = {"init_command": "ATTACH 'by_setting' AS a; ATTACH ':memory:' AS m"}
+    use_databases(default={**SQLITE, "OPTIONS": options})
+    connection_created.connect(attach)
+    try:
+        report = run_json(*BACKUP)[1]
+    finally:
+        connection_created.disconnect(attach)
+    assert report["attached_databases_not_copied"] == [
+        os.path.realpath(f"by_{one}") for one in ("receiver", "setting")
+    ]
+
+
+def test_backup_succeeds_if_the_project_cannot_connect(use_databases):
+    use_databases(default={**SQLITE, "OPTIONS": {"init_command": "ATTACH 'missing/file' AS a"}})
+    code, report = run_json(*BACKUP)
+    assert (code, "missing/file" in report["attached_databases_not_listed"]) == (0, True)
+
+
+@pytest.fixture
+def run_1_3(tmp_path_factory, pytestconfig, settings):
+    try:
+        source = extract(RELEASE_1_3, tmp_path_factory.mktemp("release"))
+    except MissingCommit as error:
+        missing_tool(pytestconfig, str(error))
+    (source / "old_settings.py").write_text(
+        f"INSTALLED_APPS = ['django_belay']; DATABASES = {{'default': {SQLITE}}}; BELAY = {settings.BELAY}"
+    )
+    command = [sys.executable, "-m", "django", "belay_journal"]
+    environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "old_settings"}
+    return lambda *arguments: subprocess.run([*command, *arguments], env=environment, check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("definition", ["(a)", GENERATED, COLLATED])
+def test_backup_of_1_3_is_restored(site, run_1_3, definition):
+    add_project_table(site, definition)
+    run_1_3(*BACKUP)
+    move_aside(site)
+    code, report = run_json(*RESTORE)
+    assert (code, count("db"), read_mode("db")) == (0, 1, 0o600)
+    assert "lists no database" in report["hint"]
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_backup_is_restored_after_a_downgrade(site, run_1_3):
+    run(*BACKUP)
+    move_aside(site)
+    run_1_3(*RESTORE)
+    assert count("db") == 1

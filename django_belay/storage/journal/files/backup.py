@@ -15,7 +15,7 @@ import secrets
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final, Protocol
 
 from django_belay._platform import files as platform_files
@@ -39,6 +39,14 @@ class Entry:
 
     size: int
     sha256: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompanionEntry:
+    """The digest of a companion's copy, and the permission bits of its original if the system has any."""
+
+    sha256: str
+    mode: int | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,8 +75,11 @@ class Companion(Protocol):
     def fix_moment(self) -> AbstractContextManager[None]:
         """Keep the data from changing during a short block, and then copy it as it was in that block."""
 
-    def publish(self) -> None:
-        """Make the copy durable and give it its name."""
+    def restore(self, entry: CompanionEntry | None) -> None:
+        """Check the data against its entry in a backup's catalog, if it has one, and copy it."""
+
+    def publish(self) -> CompanionEntry:
+        """Make the copy durable, give it its name and return its entry for the new catalog."""
 
 
 def backup(
@@ -106,7 +117,9 @@ def backup(
         live = live_files.measure() if live_files else {}
         files = _list_files(root, live, options)
         if verify is not None:
-            _check_catalog(files, verify)
+            expected = _check_catalog(files, verify)
+            if companion is not None:
+                companion.restore(expected)
         synced = options.durability == "sync"
         pinned = {_get_catalog_path(file, root): file for file in live}
         # A backup that root makes must not disclose the jobs to the user of some other directory.
@@ -123,9 +136,10 @@ def backup(
         )
         if _list_files(root, live, options) != files:
             raise journal_error("changed_view", "source_changed", path=source)
-        if companion is not None:
-            companion.publish()
         content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
+        if companion is not None:
+            # Earlier releases reject a new key, but neither they nor Tay read this one's value.
+            content["source_rpo"] = {"database": asdict(companion.publish())}
         data = (json.dumps(content, sort_keys=True, separators=(",", ":")) + "\n").encode()
         with disk.wrap_os_errors(catalog):
             disk.write_new(folder, os.path.basename(catalog), data, "copy.catalog")
@@ -251,8 +265,8 @@ def _build_catalog(files: dict[str, Entry], *, synced: bool, filesystem: str) ->
     }
 
 
-def decode_catalog(data: bytes) -> dict[str, Entry]:
-    """Parse a backup catalog and return its entries, keyed by relative path."""
+def decode_catalog(data: bytes) -> tuple[dict[str, Entry], CompanionEntry | None]:
+    """Parse a backup catalog. Return its entries, keyed by relative path, and that of its companion."""
     try:
         content: Any = json.loads(data)
     except (ValueError, RecursionError):
@@ -263,7 +277,17 @@ def decode_catalog(data: bytes) -> dict[str, Entry]:
     files = content["files"]
     if not isinstance(files, dict):
         raise journal_error("argument", "invalid_catalog", "files")
-    return {path: _parse_entry(path, item) for path, item in files.items()}
+    entries = {path: _parse_entry(path, item) for path, item in files.items()}
+    return entries, _parse_companion(content["source_rpo"])
+
+
+def _parse_companion(recovery_point: Any) -> CompanionEntry | None:
+    match recovery_point:
+        case {"database": {"sha256": str(digest), "mode": int() | None as mode}} if 0 <= (mode or 0) <= 0o777:
+            return CompanionEntry(sha256=digest, mode=mode)
+        case {"database": _}:
+            raise journal_error("argument", "invalid_catalog", "database")
+    return None
 
 
 def _parse_entry(path: str, item: Any) -> Entry:
@@ -275,8 +299,8 @@ def _parse_entry(path: str, item: Any) -> Entry:
     return Entry(size=size, sha256=digest)
 
 
-def _check_catalog(files: dict[str, Entry], path: str) -> None:
-    """Check the type and size of a catalog file, then compare its entries with ``files``."""
+def _check_catalog(files: dict[str, Entry], path: str) -> CompanionEntry | None:
+    """Check a catalog file's type and size, compare its entries with ``files`` and return its companion's."""
     with (
         disk.wrap_os_errors(path),
         closing(disk.open_path(os.path.dirname(path))) as parent,
@@ -287,10 +311,11 @@ def _check_catalog(files: dict[str, Entry], path: str) -> None:
             raise journal_error("argument", "invalid_catalog", "not a regular file")
         if info.st_size > MAX_CATALOG_BYTES:
             raise journal_error("resource_limit", "catalog_budget", info.st_size)
-        catalog = decode_catalog(disk.read_exactly(file.fd, 0, MAX_CATALOG_BYTES + 1))
+        catalog, companion = decode_catalog(disk.read_exactly(file.fd, 0, MAX_CATALOG_BYTES + 1))
     if files != catalog:
         mismatch = min(name for name in files.keys() | catalog.keys() if files.get(name) != catalog.get(name))
         raise journal_error("physical_corruption", "archive_checksum_mismatch", mismatch, path=path)
+    return companion
 
 
 def _copy_tree(
