@@ -10,7 +10,7 @@ from uuid import UUID
 
 from django.db.models import Model
 
-from django_belay.engine.durable.calls.step_call import StepDefinition
+from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.options import Quotas
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature

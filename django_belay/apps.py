@@ -36,7 +36,7 @@ class BelayConfig(AppConfig):
         from django_belay._platform import files
         from django_belay.db import temporary_directories
         from django_belay.inspection.connection import close_index
-        from django_belay.management import startup
+        from django_belay.management import take_over
         from django_belay.management.worker_logging import enable_loggers
 
         enable_loggers()
@@ -58,7 +58,7 @@ class BelayConfig(AppConfig):
             from django_belay.contrib.celery import install
 
             install(config.celery)
-        startup.on_ready(self)
+        take_over.on_ready(self)
 
     def install_router(self) -> None:
         from django_belay import conf, routers

@@ -28,6 +28,7 @@ from typing import Any, Literal, Unpack, cast
 from django_belay import conf
 from django_belay._api import control, enqueue, messages
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.boundary import replay
 from django_belay._api.control import (
     check_id,
     clear_signal,
@@ -40,7 +41,6 @@ from django_belay._api.control import (
 )
 from django_belay._api.fork import insert_fork
 from django_belay._api.messages import Receipt, send
-from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.step_rates import add_unwoken_jobs
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
@@ -52,7 +52,7 @@ from django_belay.contract.state import FROZEN, STATES, State, to_stored_state
 from django_belay.contract.validation import check_name, check_number, check_text
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
-from django_belay.engine.durable.replay import Replay
+from django_belay.engine.replay_report import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
 from django_belay.parsing.durations import Duration

@@ -12,9 +12,9 @@ from asgiref.sync import sync_to_async
 
 from django_belay._api import control, results
 from django_belay._api.async_wrappers import make_async_method
+from django_belay._api.boundary import replay
 from django_belay._api.fork import insert_fork
 from django_belay._api.messages import Receipt, send_message
-from django_belay._api.replay import replay
 from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
@@ -23,7 +23,7 @@ from django_belay.contract.names import is_reserved
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
-from django_belay.engine.durable.replay import Replay
+from django_belay.engine.replay_report import Replay
 from django_belay.exceptions import StillDeferred
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import HIDDEN_STEPS

@@ -209,3 +209,8 @@ def _dotted_path(definition: JobDefinition) -> str:
 
 
 registry = Registry()
+
+
+def select_arguments(handler: JobDefinition, fields: dict[str, Any]) -> dict[str, Any]:
+    """Return those of the fields that an ``on_failure`` job has parameters for."""
+    return {name: field for name, field in fields.items() if name in handler.codec.call_signature.parameters}

@@ -37,13 +37,8 @@ from django_belay.contract.json_value import json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.supervisor.scheduler import (
-    Scheduler,
-    is_pause_row,
-    merge_entries,
-    record_edit,
-    track_first_runs,
-)
+from django_belay.engine.pause_rows import is_pause_row
+from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit, track_first_runs
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction

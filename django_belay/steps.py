@@ -7,37 +7,33 @@ import inspect
 import threading
 import uuid
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.files import File
 
 from django_belay import _rate_options
-from django_belay._compat import django_values
+from django_belay._api.boundary import running
 from django_belay._options import check_errors, merge_options
 from django_belay.contract.money import Cost
-from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
-from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
-from django_belay.engine.durable.arguments.streams import file_types
-from django_belay.engine.durable.attempt import Attempt, current_attempt
-from django_belay.engine.durable.calls import next_call
-from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
-from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
-from django_belay.engine.durable.cleanup import known_steps
-from django_belay.engine.durable.cleanup.undo import check_options as check_undo
-from django_belay.engine.durable.concurrency.pools import join_submitter
-from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
-from django_belay.engine.durable.context.sync_context import JobContext, get_context
-from django_belay.engine.durable.history.steps import CostOption, check_step_name
+from django_belay.engine.caller import known_steps
+from django_belay.engine.caller.current import current_attempt, join_submitter
+from django_belay.engine.caller.file_types import file_types
+from django_belay.engine.caller.sequences import CallSequence, RunningStep, StepInfo, current_sequence
+from django_belay.engine.caller.step_definition import CostOption, StepDefinition, check_step_name
 from django_belay.engine.options import Backoff
 from django_belay.engine.rows import Spawnable
 from django_belay.engine.run import current_run
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.parsing.durations import Duration
 from django_belay.registry import JobOptions
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+    from django_belay.engine.durable.context.async_context import AsyncJobContext
+    from django_belay.engine.durable.context.sync_context import JobContext
 
 __all__ = [
     "StepInfo",
@@ -171,6 +167,8 @@ def _decorate(
     given = {option for option, value in options.items() if value is not None}
     definition = StepDefinition(
         function=function,
+        signature=signature,
+        is_async=is_async,
         name=name,
         cost=cost,
         atomic=atomic,
@@ -184,11 +182,9 @@ def _decorate(
         no_effect_on=check_errors(f"{where}: no_effect_on", no_effect_on),
         is_defined_at_startup=known_steps.is_startup(),
     )
-    check_undo(definition, where=where)
+    known_steps.check_undo(definition, where=where)
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.
         definitions.append(definition)
-    parameters = signature.parameters
-    is_simple = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -199,34 +195,7 @@ def _decorate(
             random_key = f"belay-{uuid.uuid4().hex}"
             sequence = CallSequence(step=RunningStep(name, 1, lambda: random_key))
             return _await_in(sequence, body) if is_async else sequence.call(body)
-        try:
-            if is_simple and not kwargs and len(args) == len(parameters):  # bind() is slow.
-                arguments = dict(zip(parameters, args, strict=True))
-            else:
-                arguments = signature.bind(*args, **kwargs).arguments
-        except TypeError:  # Another decorator may supply or consume arguments.
-            arguments = {"*": args, **kwargs}
-        test = attempt.services.crash_test
-        examine = test.argument_class if test else Argument
-        call = StepCall(
-            attempt,
-            definition,
-            (function, args, kwargs, ignored),
-            {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
-            {
-                key: examine(value, django_values, is_self=key == "self")
-                for key, value in arguments.items()
-                if type(value) not in SCALARS and key not in ignored
-            },
-            arguments,
-            None
-            if rate is None
-            else _rate_options.get_limit(definition, attempt.services.options.rates, signature, arguments),
-        )
-        if retries.timeout is not None:
-            limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)
-            body = functools.partial(limit, body, retries.timeout, call.get_waited_s)
-        return call.create_coroutine(body) if is_async else call.run(body)
+        return running.call_step(attempt, definition, body, args, kwargs)
 
     known_steps.register(wrapper, definition)
     vars(wrapper)[_STEP_NAME] = name
@@ -270,12 +239,12 @@ def current_step() -> StepInfo:
 
 def current_context() -> JobContext:
     """Return the running job's context for synchronous code. Raise ``ConfigurationError`` outside a job."""
-    return get_context(require_attempt())
+    return running.get_context(require_attempt())
 
 
 def current_async_context() -> AsyncJobContext:
     """Return the running job's context for async code. Raise ``ConfigurationError`` outside a job."""
-    return get_async_context(require_attempt())
+    return running.get_async_context(require_attempt())
 
 
 def require_attempt() -> Attempt:
@@ -329,4 +298,4 @@ def next_call_was(step_or_job: Callable[..., Any] | str, /) -> bool:
             f"next_call_was() needs a @step function, a @job function or a step's name, got {step_or_job!r:.60}."
         )
     attempt = current_attempt.get() or join_submitter()
-    return attempt is not None and next_call.was_next(attempt, step=name, kinds=kinds)
+    return attempt is not None and running.was_next(attempt, step=name, kinds=kinds)

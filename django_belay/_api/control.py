@@ -11,6 +11,7 @@ from django.utils.functional import SimpleLazyObject
 
 from django_belay import conf
 from django_belay._api import legacy, parking
+from django_belay._api.boundary import find_running_job
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import validation
@@ -20,7 +21,6 @@ from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reser
 from django_belay.contract.validation import check_number
 from django_belay.db import storage_for_client, testcase_commits
 from django_belay.deferred import Deferred, DeferredOperation, JoiningDeferred
-from django_belay.engine.durable.running_job import find_running_job
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
 from django_belay.parsing import ParseError, parse_id
 from django_belay.parsing.durations import Duration, to_delay

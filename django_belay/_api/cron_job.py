@@ -15,7 +15,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
-from django_belay.engine.supervisor.scheduler import PAUSE_KEY, is_pause_row
+from django_belay.engine.pause_rows import PAUSE_KEY, is_pause_row
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.parsing.durations import to_timedelta
 from django_belay.registry import JobDefinition, JobOptions, Unique, registry

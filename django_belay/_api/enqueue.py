@@ -16,12 +16,12 @@ from django.utils.crypto import salted_hmac
 
 from django_belay import conf
 from django_belay._api import saved_models
+from django_belay._api.boundary import find_running_job, running
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.durable.running_job import EnqueueCall, find_running_job
 from django_belay.engine.keys import Decode, get_identity, keep_former_keys, qualify
 from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.engine.rows import RowBuilder, collect_meta, wrap_insert
@@ -132,7 +132,9 @@ def insert_many(
     return _make_new_enqueue(call, insert, jobs)
 
 
-def _replay_enqueue(call: EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]) -> Insertion:
+def _replay_enqueue(
+    call: running.EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]
+) -> Insertion:
     """Return the results that an earlier run got. See ``saved_models`` for a call that follows a save."""
     debounced = [job for job in jobs if is_next(job.unique_key)]
     if debounced:  # The job may have changed its data again, so these calls are repeated.
@@ -147,7 +149,7 @@ def _replay_enqueue(call: EnqueueCall, insert: Callable[..., Insertion], jobs: S
 
 
 def _make_new_enqueue(
-    call: EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]
+    call: running.EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]
 ) -> Insertion:
     """Insert the rows of an enqueue that has no record, and remember the results once they are committed."""
     client = storage_for_client()

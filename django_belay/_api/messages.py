@@ -10,6 +10,7 @@ from typing import Any, TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
+from django_belay._api.boundary import find_running_job
 from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_enqueued
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
@@ -19,7 +20,6 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.engine.durable.running_job import find_running_job
 from django_belay.engine.keys import keep_former_keys, list_versions
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration

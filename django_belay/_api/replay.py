@@ -15,10 +15,11 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
 from django_belay.db.instances import describe_instance, locate_instance
-from django_belay.engine.durable.replay import Replay, add_earlier_divergences, find_broken_compensation
+from django_belay.engine.durable.replay import add_earlier_divergences, find_broken_compensation
 from django_belay.engine.durable.replay import replay as replay_job
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.hooks import Hooks
+from django_belay.engine.replay_report import Replay
 from django_belay.engine.services import Services
 from django_belay.records.compensations import list_compensations
 from django_belay.records.erasure import check_input_not_erased
@@ -26,21 +27,7 @@ from django_belay.registry import registry
 
 
 def replay(job_id: int | str) -> Replay:
-    """Run a job's current code against its step history and report where they diverge.
-
-    The replay stops before any step, wait, spawn or sleep that was not recorded. Events and debits are
-    discarded, and changes to Django databases are rolled back. Other side effects outside steps, such as
-    HTTP requests, do happen. The code runs in the calling thread, even with ``isolation="process"``.
-
-    If the job is unfinished, a stored compensation that the code can no longer call is also a divergence.
-
-    Raises:
-        JobNotFound: The job does not exist.
-        UnknownKind: The job's kind is not registered.
-        NotReplayable: The job is a chunk job, a cleanup job or a Celery task.
-        PayloadErased: The job's input and step values were erased.
-        ForeignReservedStep: Another SDK started the job.
-    """
+    """Implement ``client.replay()``."""
     job = get_latest(job_id)
     services = build_services()
     records = services.storage.get_steps(job.id)

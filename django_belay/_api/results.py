@@ -11,6 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from asgiref.sync import sync_to_async
 
+from django_belay._api.boundary import running
 from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
@@ -20,7 +21,6 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.engine.durable.waits.deadlocks import list_blocked
 from django_belay.engine.run import active_run, expect_result
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
@@ -181,7 +181,11 @@ def _reject_uncommitted_job(job_id: int) -> None:
 @releasing_connections()
 def _reject_deadlock(job: Job) -> None:
     run = active_run()
-    if run and may_have_turn(run.job) and list_blocked(storage_for_client().storage, run.job.id, [job]):
+    if (
+        run
+        and may_have_turn(run.job)
+        and running.list_blocked(storage_for_client().storage, run.job.id, [job])
+    ):
         raise ConfigurationError(
             f"Job {run.job.id} cannot wait for job {job.id}, which needs the turn for a serial key that is "
             f"released only after job {run.job.id} has finished."

@@ -15,27 +15,28 @@ from django.db.models import DateTimeField, Model
 from django.db.models.signals import post_save, pre_save
 from django.dispatch import receiver
 
-from django_belay.engine.durable import running_job
+from django_belay._api.boundary import running
+from django_belay.engine.caller.current import current_attempt, is_outside_steps
 
 
 @receiver(pre_save)
 def _note_save(instance: Any = None, update_fields: Collection[str] | None = None, **_: Any) -> None:
-    if running_job.is_outside_steps() and isinstance(instance, Model):
+    if is_outside_steps() and isinstance(instance, Model):
         values = {
             field.attname: vars(instance).get(field.attname)
             for field in instance._meta.concrete_fields
             if not isinstance(field, DateTimeField)
             and (update_fields is None or {field.name, field.attname} & set(update_fields))
         }
-        running_job.note_data_to_save(instance, update_fields, values)
+        running.note_data_to_save(instance, update_fields, values)
 
 
 @receiver(post_save)
 def _note_saved(
     instance: Any = None, created: bool = False, update_fields: Collection[str] | None = None, **_: Any
 ) -> None:
-    if isinstance(instance, Model):
-        running_job.note_saved(instance, created=created, update_fields=update_fields)
+    if current_attempt.get() is not None and isinstance(instance, Model):
+        running.note_saved(instance, created=created, update_fields=update_fields)
 
 
 def is_in_save() -> bool:

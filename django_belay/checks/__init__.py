@@ -29,8 +29,8 @@ from django_belay.checks._tenants import check_tenants
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
-from django_belay.engine.execution.middleware import is_guessed_async
-from django_belay.engine.supervisor.scheduler import is_pause_row
+from django_belay.engine.async_middleware import is_guessed_async
+from django_belay.engine.pause_rows import is_pause_row
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inspection.connection import index_connection

@@ -12,10 +12,9 @@ from typing import Any
 
 from django.core import checks
 
-from django_belay.engine.execution.on_failure import select_arguments
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.signatures import read_signature
-from django_belay.registry import JobDefinition
+from django_belay.registry import JobDefinition, select_arguments
 
 _KEY_OPTIONS = ("unique", "debounce", "serial", "partition_key")
 #: The name in a placeholder such as ``{order_id}``, ``{order.id}`` or ``%(order_id)s``.

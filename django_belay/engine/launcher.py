@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import ctypes
-import inspect
 import json
 import os
 import signal
 import subprocess
 import sys
-import traceback
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from django_belay._platform import channels, processes
 from django_belay.engine.ipc import Channel
+from django_belay.engine.parent_program import PROGRAM_VARIABLE, program
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
 #: Set in a subprocess if the project replaces threads with greenlets.
@@ -27,55 +25,9 @@ IDLE_EXIT_VARIABLE = "BELAY_OWNER_IDLE_EXIT"
 #: The return code of a process whose parent exited first, so that nobody learned the real one.
 EXIT_UNKNOWN = 256
 
-_PROGRAM_VARIABLE = "BELAY_PARENT_PROGRAM"
 _LAST_STANDARD_FILE = 2
 _SWITCH_INTERVAL_S = 0.0005
 _PR_GET_CHILD_SUBREAPER = 37
-
-
-@dataclass
-class Program:
-    """The module that set Django up, such as ``manage.py`` or ``wsgi.py``. Subprocesses can run it again.
-
-    Attributes:
-        file: The module's path, which is empty with ``python -c``.
-        module: The name to import it by, unless it is a script.
-        settings: The fingerprint of each of a supervisor's settings, which its processes compare with their own.
-        project: The supervisor's apps and databases, as ``startup.describe_project()`` returns them.
-        is_repeated: Whether subprocesses run the module.
-    """
-
-    name: str = ""
-    file: str = ""
-    module: str = ""
-    arguments: list[str] = field(default_factory=list)
-    settings: dict[str, str] = field(default_factory=dict)
-    project: dict[str, Any] = field(default_factory=dict)
-    is_repeated: bool = False
-
-    def record(self) -> None:
-        """Describe the innermost module that is being executed, unless the parent's program is known."""
-        stack = traceback.walk_stack(inspect.currentframe())
-        module = next((frame.f_globals for frame, _ in stack if frame.f_code.co_name == "<module>"), {})
-        if not self.name:
-            self.name, self.arguments = module.get("__name__", ""), _get_original_arguments()
-            file = module.get("__file__") or ""
-            self.file = file if os.path.isfile(file) else ""
-            self.module = getattr(module.get("__spec__"), "name", "")
-
-    def inherit(self) -> None:
-        vars(self).update(json.loads(os.environ.pop(_PROGRAM_VARIABLE, "{}")))
-
-
-def _get_original_arguments() -> list[str]:
-    """Return ``sys.argv`` as it was before the program removed any options of its own."""
-    words = sys.orig_argv
-    if sys.argv and sys.argv[0] in words:
-        return words[words.index(sys.argv[0]) :]
-    return [*sys.argv[:1], *words[words.index("-m") + 2 :]] if "-m" in words else sys.argv.copy()
-
-
-program = Program()
 
 
 class Process(Protocol):
@@ -126,7 +78,7 @@ def has_terminal() -> bool:
 def child_environment() -> dict[str, str]:
     """Return the environment of a Python process that loads the same project as this one."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
-    environment[_PROGRAM_VARIABLE] = json.dumps(vars(program))
+    environment[PROGRAM_VARIABLE] = json.dumps(vars(program))
     if uses_gevent():
         environment[GEVENT_VARIABLE] = "1"
     return environment

@@ -28,25 +28,24 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django_belay._compat.django import finish_setup, get_all_settings
 from django_belay._platform import processes
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
+from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment
+from django_belay.engine.parent_program import program
 from django_belay.exceptions import ConfigurationError
+from django_belay.management import take_over
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.worker")
 
-_take_over: Callable[[AppConfig], NoReturn] | None = None
-
 
 def run(main: Callable[[], int | None]) -> NoReturn:
     """Set Django up as the parent process did, call ``main``, and exit with its result."""
-    global _take_over
     program.inherit()
     if os.environ.get(GEVENT_VARIABLE):
         _prevent_monkey_patching()
     if program.is_repeated:
-        _take_over = partial(_run_instead_of_program, main, sys.modules["__main__"].__spec__)
+        take_over.callback = partial(_run_instead_of_program, main, sys.modules["__main__"].__spec__)
         _run_program()
-        _take_over = None
+        take_over.callback = None
     try:
         if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
             from configurations import importer
@@ -117,15 +116,6 @@ def report_different_settings() -> None:
             "random, give them fixed values.",
             ", ".join(names),
         )
-
-
-def on_ready(app_config: AppConfig) -> None:
-    """Record the program that is setting Django up, or stop it here if ``run()`` is repeating it."""
-    global _take_over
-    take_over, _take_over = _take_over, None
-    if take_over is not None:
-        take_over(app_config)
-    program.record()
 
 
 def _run_program() -> None:

@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 from django_belay import conf, queues
+from django_belay._api import running  # noqa: F401 - a job must not be interrupted while it imports the engine
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.results import this_thread
 from django_belay._api.run_signals import signal_hooks

@@ -15,8 +15,9 @@ from django.core import mail
 from django.db import connections
 from django.db.models import DateTimeField, Model, QuerySet
 
+from django_belay.engine.caller.current import current_attempt
 from django_belay.engine.durable.arguments.argument_changes import Argument
-from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup.cleanup_code import get_package, is_project
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.exceptions import Park, ReplayDiverged, Snooze

@@ -11,7 +11,7 @@ from uuid import uuid4
 from django.db import OperationalError, close_old_connections, connection
 
 from django_belay import conf
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.caller.current import current_attempt
 from soak.driver.rows import Effect
 
 from .clock import SKEW

@@ -17,7 +17,7 @@ from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from django_belay import client, job, step
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.caller.current import current_attempt
 from django_belay.engine.durable.context.async_context import AsyncJobContext
 from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.exceptions import Cancel

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from asgiref.sync import sync_to_async
 
 from django_belay import client, job
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.caller.current import current_attempt
 from django_belay.engine.run import active_run
 from django_belay.exceptions import Shutdown
 

@@ -8,7 +8,7 @@ from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
 from django_belay import approvals, client, job, step
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.caller.current import current_attempt
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.legacy.in_place import MIN_RECORDS
 from django_belay.exceptions import SignalTimeout

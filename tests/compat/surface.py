@@ -48,7 +48,7 @@ REFERENCED = (
 CONTRIB = ("celery", "health", "opentelemetry", "prometheus", "pydantic_ai", "sentry", "sse")
 # Returned by public functions. Only the members are public: update these paths when a class moves.
 RETURNED = (
-    "storage.base:Controlled", "storage.base:QueueStats", "storage.base:JobFilter", "engine.durable.replay:Replay",
+    "storage.base:Controlled", "storage.base:QueueStats", "storage.base:JobFilter", "engine.replay_report:Replay",
     "handles:EnqueueReport", "handles:StepRecord", "handles:Job", "handles:Event", "handles:Signal",
 )  # fmt: skip
 # Constructors and methods of public classes that only the package itself calls.

@@ -50,7 +50,7 @@ INTROSPECTING_MODULES = {
     "_api/saved_models.py",
     "contract/error_entry.py",
     "engine/durable/calls/recorded_time.py",
-    "engine/durable/calls/unawaited.py",
+    "engine/caller/unawaited.py",
     "engine/durable/cleanup/cancellation.py",
     "engine/durable/cleanup/cleanup_code.py",
     "engine/durable/cleanup/handlers.py",

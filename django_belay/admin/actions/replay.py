@@ -8,7 +8,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_belay.engine.durable.replay import display_text
+from django_belay.engine.replay_report import display_text
 from django_belay.management.output import printable
 from django_belay.management.processes.replay import REFUSED, replay_in_subprocess
 from django_belay.storage.base import Controlled

@@ -17,8 +17,8 @@ from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
-from django_belay.engine.durable.attempt import current_attempt
-from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.caller.current import current_attempt
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.durations import Duration
 from django_belay.steps import current_step, require_attempt, step

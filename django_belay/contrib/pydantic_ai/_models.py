@@ -25,7 +25,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai import _costs
 from django_belay.contrib.pydantic_ai._text import TextEvents
-from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.waits.timers import Timer
 from django_belay.exceptions import Cancel
 from django_belay.steps import require_attempt, step

@@ -9,8 +9,8 @@ from itertools import count
 
 from pydantic_ai import ToolCallPart
 
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.reserved import FAILED, STARTED

@@ -19,7 +19,7 @@ from django_belay._compat.django import (
     prioritize_last_callback,
 )
 from django_belay.deferred import Probe
-from django_belay.engine.durable.calls.sequences import list_handled
+from django_belay.engine.caller.sequences import list_handled
 from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
 from django_belay.exceptions import Interrupt

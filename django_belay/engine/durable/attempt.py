@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
 from time import monotonic
@@ -13,12 +13,13 @@ from typing import Any, TypeVar
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job, Step
+from django_belay.engine.caller.blocks import block
+from django_belay.engine.caller.current import current_attempt
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
-from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.limit_usage import Throttles
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
-from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import resuming
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
@@ -476,6 +477,3 @@ class Attempt:
         if self.calls.pool_calls:
             self.calls.has_stopped_threads = True
         return build_suspension(waits)
-
-
-current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from django_belay.engine.caller.sequences import get_caller
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.sequences import get_caller
 from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.telemetry import job_log_fields, worker_log

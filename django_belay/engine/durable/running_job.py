@@ -1,8 +1,7 @@
 """The API's view of the job that is calling it.
 
 ``enqueue()``, ``signal()`` and ``send()`` work in any code. Inside a job they must also skip the calls that an
-earlier run made, because a resumed job runs its function from the start. ``_api/`` does that through this module,
-and imports nothing else from ``engine/durable/`` that concerns a run in progress.
+earlier run made, because a resumed job runs its function from the start. ``_api/`` does that through this module.
 """
 
 from __future__ import annotations
@@ -13,25 +12,19 @@ from functools import partial
 from typing import Any, TypeVar
 
 from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.engine.caller.current import current_attempt, is_outside_steps
+from django_belay.engine.caller.sequences import current_sequence
 from django_belay.engine.durable.arguments import argument_changes
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import enqueues, path_checks
-from django_belay.engine.durable.calls.sequences import current_sequence
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
-from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.storage.base import Inserted
 
 T = TypeVar("T")
-
-
-def find_running_job() -> RunningJob | None:
-    """Return the job whose code is the caller, or that submitted the caller to a thread pool."""
-    attempt = current_attempt.get() or join_submitter()
-    return None if attempt is None else RunningJob(attempt)
 
 
 class RunningJob:
@@ -175,12 +168,6 @@ class EnqueueCall:
         workflow_id = self._jobs[0].workflow_id
         self._remember([[one.job_id, one.state, bool(one.duplicate), workflow_id] for one in results])
         self._effects.note_enqueued([one.job_id for one in results])
-
-
-def is_outside_steps() -> bool:
-    """Return whether the caller is a job's code that is not in a step, and so runs again in each replay."""
-    sequence = current_sequence.get()
-    return current_attempt.get() is not None and sequence is not None and not sequence.parents
 
 
 def note_data_to_save(instance: Any, update_fields: Collection[str] | None, values: object) -> None:

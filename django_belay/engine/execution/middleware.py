@@ -6,12 +6,12 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
+from django_belay.engine.async_middleware import is_async_capable
 from django_belay.engine.durable.concurrency.blocking import call_for_future
-from django_belay.engine.legacy.middleware import handles_awaitables
 from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
@@ -58,23 +58,3 @@ async def _resolve(call: CallNext, context: JobContext) -> Any:
     while value is not None and inspect.isawaitable(value):  # The test for None is much faster.
         value = await value
     return value
-
-
-def is_async_capable(handler: Middleware) -> bool:
-    """Return whether middleware expects ``call_next`` to return an awaitable for an async job."""
-    return _classify(handler) is not False
-
-
-def is_guessed_async(handler: Middleware) -> bool:
-    """Return whether middleware is async-capable only because its code suggests so."""
-    return _classify(handler) == "guessed"
-
-
-def _classify(handler: Middleware) -> bool | Literal["guessed"]:
-    if hasattr(handler, "async_capable"):
-        return bool(handler.async_capable)
-    if isinstance(handler, partial):
-        return _classify(handler.func)
-    owner: Any = type(getattr(handler, "__self__", handler))
-    function = getattr(handler, "__func__", handler) if inspect.isroutine(handler) else owner.__call__
-    return inspect.iscoroutinefunction(function) or (handles_awaitables(function, owner) and "guessed")

@@ -22,7 +22,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, JobNotFound, NotSupportedByProfile, Unavailable
 from django_belay.records.reserved import ON_FAILURE_KEY, ON_FAILURE_SCOPE
-from django_belay.registry import JobDefinition
+from django_belay.registry import select_arguments
 from django_belay.storage.base import Ack
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
@@ -62,11 +62,6 @@ def build_reclaim_follow_ups(services: Services, job_id: int, kind: str) -> tupl
         job = _find_job(services, job_id)
         return build_follow_ups(services, job_id, kind, job.meta, error="lease_expired") if job else ()
     return build_follow_ups(services, job_id, kind, error="lease_expired")
-
-
-def select_arguments(handler: JobDefinition, fields: dict[str, Any]) -> dict[str, Any]:
-    """Return those of the fields that an ``on_failure`` job has parameters for."""
-    return {name: field for name, field in fields.items() if name in handler.codec.call_signature.parameters}
 
 
 def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any], meta: JSON) -> NewJob:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from django_belay.contract.job import Step
-from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
 from django_belay.records.reserved import AWAIT
 from django_belay.records.step_history import read_value, without_until

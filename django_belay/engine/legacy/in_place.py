@@ -11,12 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
-from django_belay.engine.durable.calls.sequences import current_sequence
-from django_belay.engine.durable.history.index import History
+from django_belay.engine.caller.sequences import current_sequence
 from django_belay.engine.run import Run, current_run
 from django_belay.records.reserved import SLEEP
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.history.index import History
 
 P = ParamSpec("P")
 T = TypeVar("T")

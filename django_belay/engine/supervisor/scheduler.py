@@ -14,6 +14,7 @@ from typing import TypeAlias
 from django_belay.contract.job import JSON, NewJob
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.keys import keep_former_keys
+from django_belay.engine.pause_rows import is_pause_row
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
@@ -33,8 +34,6 @@ MAX_LEAD = timedelta(seconds=10)
 # The shortest wait between two ticks.
 MIN_DELAY = timedelta(milliseconds=10)
 
-#: The key in ``opts["meta"]`` that marks a row which only pauses or resumes a schedule of the settings.
-PAUSE_KEY = "pauses_hosted_schedule"
 
 TIMINGS_SIGNAL = "timings"
 FIRST_RUNS_SIGNAL = "first runs"
@@ -49,12 +48,6 @@ class FiredSlot:
     name: str
     slot: datetime
     inserted: Inserted
-
-
-def is_pause_row(row: CronRow) -> bool:
-    """Return whether a stored row only sets whether the settings' schedule of that name is paused."""
-    meta = row.opts.get("meta") if isinstance(row.opts, dict) else None
-    return isinstance(meta, dict) and PAUSE_KEY in meta
 
 
 def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> dict[str, CronRow]:

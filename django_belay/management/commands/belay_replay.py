@@ -12,7 +12,8 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import client, parsing
 from django_belay._api import discovery
 from django_belay.contract.state import format_state
-from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
+from django_belay.engine.durable.replay import replay_to_json
+from django_belay.engine.replay_report import Replay, display_text
 from django_belay.engine.telemetry import format_count
 from django_belay.management import arguments, output
 from django_belay.management.release_check import ReleaseCheck

@@ -15,6 +15,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
 
 from django_belay import conf, db
+from django_belay._api import running  # noqa: F401 - a job must not be interrupted while it imports the engine
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections

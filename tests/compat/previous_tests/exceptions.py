@@ -20,4 +20,6 @@ EXCEPTIONS: dict[str, str] = {
 #:     "django_belay.engine.run:removed_name": None,
 #:
 #: A removed name can be imported, so only the tests that use it fail. List each module of a moved package.
-MOVED_NAMES: dict[str, str | None] = {}
+MOVED_NAMES: dict[str, str | None] = {
+    "django_belay.engine.durable.cleanup.known_steps": "django_belay.engine.caller.known_steps",
+}

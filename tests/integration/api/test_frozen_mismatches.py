@@ -456,7 +456,7 @@ def test_compensation_that_was_removed_waits_for_the_rollback(monkeypatch):
     handle = start(buy)
     handle.cancel()
     with monkeypatch.context() as patch:
-        patch.setattr("django_belay.engine.durable.cleanup.known_steps.find_step", lambda *_: None)
+        patch.setattr("django_belay.engine.caller.known_steps.find_step", lambda *_: None)
         run_all()
     [cleanup] = cleanup_jobs()
     assert (cleanup.state, done) == ("paused", ["charge"])

@@ -16,7 +16,7 @@ from django.db import connection
 
 import django_belay
 from django_belay import Chunk, client
-from django_belay.engine.durable.replay import Replay
+from django_belay.engine.replay_report import Replay
 from django_belay.exceptions import (
     ForeignReservedStep,
     JobNotFound,

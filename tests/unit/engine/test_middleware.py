@@ -9,7 +9,7 @@ from asgiref.sync import async_to_sync
 from django.test import override_settings
 
 from django_belay.checks import check_belay
-from django_belay.engine.execution.middleware import is_async_capable
+from django_belay.engine.async_middleware import is_async_capable
 
 
 async def timed(awaitable):

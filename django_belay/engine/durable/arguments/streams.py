@@ -16,9 +16,8 @@ from typing import Any
 from weakref import ref
 
 from django_belay._compat.cpython import TemporaryFileWrapper, get_spooled_file
+from django_belay.engine.caller.file_types import file_types
 
-#: The base classes of files, including those of other packages.
-file_types: set[type] = {io.IOBase, TemporaryFileWrapper}
 _CLOSED = -1
 # These have no position of their own.
 _WRAPPERS = (tuple, CellType, type(csv.reader([])), type(csv.writer(io.StringIO())), csv.DictWriter)

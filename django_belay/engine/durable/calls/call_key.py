@@ -8,16 +8,16 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from django_belay._compat.cpython import find_running_loop
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import keys
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.exceptions import LeaseLost, StepMismatch, Unavailable
 from django_belay.records.call_keys import KeyRecord
 from django_belay.records.step_history import Header
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.calls.step_call import StepDefinition
+    from django_belay.engine.caller.step_definition import StepDefinition
 
 
 class CallKey:

@@ -13,13 +13,14 @@ from typing import Any, NoReturn
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import NewJob, Step
+from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import earlier, path_checks
 from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.tasks import find_sequence
-from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
+from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.hooks import call_hook
 from django_belay.engine.keys import keep_former_keys
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from django_belay._compat import event_loop
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import path_checks
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.records.reserved import CALLED, SPAWN_INPUT
 from django_belay.records.step_history import Header, read_header, read_value
 

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Mapping
 
 from django_belay.contract.job import Job
-from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.reserved import SPAWN

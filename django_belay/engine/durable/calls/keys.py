@@ -19,8 +19,8 @@ from itertools import chain, count
 from weakref import ref
 
 from django_belay.contract.job import Job, Step
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.hooks import Hooks, call_hook
 from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records

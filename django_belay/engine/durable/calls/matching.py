@@ -26,22 +26,23 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
 
+from django_belay.engine.caller.blocks import block
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.arguments.argument_checks import LostChange
 from django_belay.engine.durable.arguments.given_values import GivenValues
 from django_belay.engine.durable.arguments.restoration import Followed
 from django_belay.engine.durable.arguments.streams import SkippedStreams
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.backoffs import Backoffs
-from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.refusals import Refusals, Refused
-from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.concurrency.tasks import find_sequence, get_path, is_caller
 from django_belay.engine.durable.history.index import History
-from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
+from django_belay.engine.durable.history.steps import RecordedValue, Steps
 from django_belay.engine.durable.waits.base import BranchBlocked, Wait
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
 from django_belay.engine.mismatches import find_difference

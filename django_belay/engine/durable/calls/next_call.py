@@ -18,12 +18,12 @@ from typing import NamedTuple
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.job import JSON
+from django_belay.engine.caller.sequences import CallSequence, get_caller
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import earlier, keys
 from django_belay.engine.durable.calls.child_jobs import read_ids
 from django_belay.engine.durable.calls.identities import name_child_call
 from django_belay.engine.durable.calls.matching import Calls
-from django_belay.engine.durable.calls.sequences import CallSequence, get_caller
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError, JobNotFound

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, NoReturn
 
+from django_belay.engine.caller.sequences import CallSequence, get_caller
 from django_belay.engine.durable.calls import earlier
-from django_belay.engine.durable.calls.sequences import CallSequence, get_caller
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.mismatches import note_difference

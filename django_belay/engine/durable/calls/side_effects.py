@@ -38,8 +38,8 @@ from django_belay.records.reserved import (
 from django_belay.records.step_history import VERSION, Header, read_value, without_until
 
 if TYPE_CHECKING:
+    from django_belay.engine.caller.sequences import CallSequence
     from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
-    from django_belay.engine.durable.calls.sequences import CallSequence
 
 #: The most results in one record, which must fit in a step.
 RESULTS_PER_RECORD = 2_000

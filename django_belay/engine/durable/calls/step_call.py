@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, NoReturn
@@ -28,6 +28,13 @@ from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
+from django_belay.engine.caller.sequences import (
+    CallSequence,
+    RunningStep,
+    current_sequence,
+    get_caller,
+)
+from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.debits import charge_retry
 from django_belay.engine.durable.arguments import argument_checks
 from django_belay.engine.durable.arguments.argument_changes import Argument
@@ -39,19 +46,13 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import forced, keys, path_checks, step_retries
 from django_belay.engine.durable.calls.call_key import CallKey
 from django_belay.engine.durable.calls.refusals import Refused
-from django_belay.engine.durable.calls.sequences import (
-    CallSequence,
-    RunningStep,
-    current_sequence,
-    get_caller,
-)
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.calls.throttling import Throttle, Throttled
 from django_belay.engine.durable.cleanup import handlers, undo
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
-from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import LimitTimer, Timer
@@ -73,50 +74,13 @@ from django_belay.exceptions import (
     StepMismatch,
     StepTooLarge,
 )
-from django_belay.inputs import return_codec
-from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.compensations import is_work
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, unwrap
 from django_belay.records.step_limits import StepLimit
-from django_belay.registry import JobOptions
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
-
-
-@dataclass(frozen=True, kw_only=True)
-class StepDefinition:
-    """A ``@step`` function and its options.
-
-    Attributes:
-        retries: The options that it shares with jobs.
-        given: The names of those that the decorator sets, which override ``STEP_DEFAULTS``.
-        is_defined_at_startup: Whether it was defined outside any job, so that other workers have it too.
-    """
-
-    function: Callable[..., Any]
-    name: str
-    cost: CostOption
-    atomic: bool
-    ignored: set[str]
-    retries: JobOptions
-    given: set[str]
-    rate: str | None = None
-    rate_key: str | Callable[..., object] | None = None
-    undo: Callable[..., Any] | None = None
-    undo_unfinished: bool = False
-    no_effect_on: tuple[type[Exception], ...] = ()
-    is_defined_at_startup: bool = True
-
-    @cached_property
-    def codec(self) -> TypeCodec:
-        return return_codec(self.function)
-
-    @cached_property
-    def identifier(self) -> tuple[str, ...]:
-        """What stays the same if a local function is defined again."""
-        return self.function.__module__, self.function.__qualname__, self.name
 
 
 class _BackOff(Interrupt):

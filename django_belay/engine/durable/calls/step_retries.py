@@ -12,8 +12,8 @@ from datetime import datetime
 from typing import Any
 
 from django_belay.contract.job import Job
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.outcomes import is_final
 from django_belay.exceptions import SignalTimeout
 from django_belay.registry import JobOptions

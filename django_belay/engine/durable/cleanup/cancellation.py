@@ -50,7 +50,7 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
 from django_belay.engine.accidents import may_apply
-from django_belay.engine.durable.calls.sequences import CallSequence, find_handled, is_handling
+from django_belay.engine.caller.sequences import CallSequence, find_handled, is_handling
 from django_belay.engine.durable.cleanup import stack
 from django_belay.engine.durable.cleanup.cleanup_code import (
     EXIT_METHODS,

@@ -13,7 +13,8 @@ from asgiref.sync import async_to_sync, iscoroutinefunction
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.caller.current import current_attempt
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup.ownership import take_compensations
 from django_belay.engine.durable.cleanup.resolution import Mismatch, resolve
 from django_belay.exceptions import Cancel, Snooze

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count, takewhile
-from typing import Any, Final
+from typing import Any
 
 from django_belay.contract import encryption
 from django_belay.contract.job import JSON
+from django_belay.engine.caller import known_steps
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import path_checks
-from django_belay.engine.durable.cleanup import known_steps, stored_arguments
+from django_belay.engine.durable.cleanup import stored_arguments
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.compensations import (
     BLOCK_KEY,
@@ -24,9 +25,6 @@ from django_belay.records.compensations import (
 )
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.step_history import Header, read_value
-
-#: The parameter of an undo that gets the return value of its step.
-RESULT: Final = "result"
 
 
 class Compensation:

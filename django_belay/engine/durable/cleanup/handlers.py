@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
 from django_belay.engine.accidents import is_decision, iter_failed_children
-from django_belay.engine.durable.calls.sequences import list_handled
+from django_belay.engine.caller.sequences import list_handled
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_except, is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final, list_leaves

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from django_belay.engine.durable.calls.sequences import is_handling
+from django_belay.engine.caller.sequences import is_handling
 from django_belay.engine.run import Interrupted, current_run
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
 

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.json_value import JsonError
-from django_belay.engine.durable.cleanup import known_steps, stored_arguments
-from django_belay.engine.durable.cleanup.compensations import RESULT
+from django_belay.engine.caller import known_steps
+from django_belay.engine.caller.step_definition import RESULT
+from django_belay.engine.durable.cleanup import stored_arguments
 from django_belay.engine.services import Services
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import read_signature

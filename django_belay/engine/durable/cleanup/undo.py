@@ -8,9 +8,10 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from django_belay.contract.job import Step
+from django_belay.engine.caller import known_steps
+from django_belay.engine.caller.step_definition import RESULT
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.cleanup import compensations, known_steps, stored_arguments
-from django_belay.engine.durable.cleanup.compensations import RESULT
+from django_belay.engine.durable.cleanup import compensations, stored_arguments
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.call_keys import KEY_FIELD, KeyRecord, read_key_record
@@ -26,35 +27,9 @@ from django_belay.records.reserved import CLEANUP, RETRY
 from django_belay.records.step_history import Header, read_value
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.calls.step_call import StepDefinition
+    from django_belay.engine.caller.step_definition import StepDefinition
 
 _MAX_DEPTH = 6
-
-
-def check_options(definition: StepDefinition, *, where: str) -> None:
-    """Raise ``ConfigurationError`` unless a step's undo can be called with its arguments and its result."""
-    undo = definition.undo
-    for option in ("undo_unfinished", "no_effect_on"):
-        if getattr(definition, option) and (undo is None or definition.atomic):
-            raise ConfigurationError(f"{where}: {option} needs undo, and a step that is not atomic.")
-    if undo is None:
-        return
-    if not known_steps.is_step(undo):
-        raise ConfigurationError(f"{where}: undo must be a @step function.")
-    available = read_signature(definition.function).parameters
-    for name, parameter in read_signature(undo).parameters.items():
-        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            problem = "cannot be passed by name"
-        elif name == RESULT and name in available:
-            problem = "is also a parameter of the step"
-        elif name != RESULT and name not in available and parameter.default is parameter.empty:
-            problem = "would get no value"
-        else:
-            continue
-        raise ConfigurationError(
-            f"{where}: the parameter {name!r} of {undo.__name__}() {problem}. An undo gets the step's arguments "
-            f"by name ({', '.join(available) or 'it has none'}), and its return value as {RESULT!r}."
-        )
 
 
 def declare(

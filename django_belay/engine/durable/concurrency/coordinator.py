@@ -43,7 +43,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
-from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.caller.blocks import block
 from django_belay.engine.durable.calls.matching import called_from_task
 from django_belay.engine.durable.concurrency import tasks
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, BlockedCall, JobActivity, release

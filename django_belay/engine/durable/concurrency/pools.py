@@ -11,22 +11,18 @@ from contextlib import ExitStack
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any
 
 from asgiref.sync import SyncToAsync
 
 from django_belay._compat import cpython
-from django_belay.engine.durable.attempt import Attempt, current_attempt
-from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.current import PoolTask, current_attempt, join_submitter, pool_task
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup.interrupts import call_for_handler, is_handling_interrupt
 from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.run import Run, active_run, current_run
 from django_belay.records.step_history import join_path
-
-_Task: TypeAlias = tuple[Attempt, CallSequence]
-
-# This becomes the current attempt and sequence at the call's first numbered call, such as a @step.
-_pool_task: ContextVar[_Task | None] = ContextVar("belay_pool_task", default=None)
 
 
 @cache
@@ -50,20 +46,10 @@ def track_pools() -> None:
     cpython.patch_executor_submit(submit)
 
 
-def join_submitter() -> Attempt | None:
-    """Make a pool thread part of the running job that submitted its call, and return the job's attempt."""
-    task = _pool_task.get()
-    if task is None or task[0].run.has_ended:
-        return None
-    current_attempt.set(task[0])
-    current_sequence.set(task[1])
-    return task[0]
-
-
-def find_caller() -> _Task | None:
+def find_caller() -> PoolTask | None:
     """Return the attempt and the sequence of the calling code, without making a pool thread part of its job."""
     attempt, sequence = current_attempt.get(), current_sequence.get()
-    return (attempt, sequence) if attempt and sequence else _pool_task.get()
+    return (attempt, sequence) if attempt and sequence else pool_task.get()
 
 
 def joined(attempt: Attempt) -> Attempt:
@@ -73,13 +59,13 @@ def joined(attempt: Attempt) -> Attempt:
     return attempt
 
 
-def _create_task(function: Any) -> _Task | None:
+def _create_task(function: Any) -> PoolTask | None:
     """Number a call like an asyncio task. It has no header, as earlier releases recorded nothing for it."""
     function = function.func if isinstance(function, partial) else function
     if isinstance(getattr(function, "__self__", None), Context | SyncToAsync):
         return None  # The call brings its own context.
     attempt = current_attempt.get()
-    submitter = (attempt, find_sequence(attempt.calls.sequence)) if attempt else _pool_task.get()
+    submitter = (attempt, find_sequence(attempt.calls.sequence)) if attempt else pool_task.get()
     if submitter is None:
         return None
     attempt, outer = submitter
@@ -94,11 +80,11 @@ def _create_task(function: Any) -> _Task | None:
     )
 
 
-def _call(run: Run | None, task: _Task | None, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _call(run: Run | None, task: PoolTask | None, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     values: dict[ContextVar[Any], object] = {current_run: run}
     if task:
         task[1].owner = get_caller()
-        values |= {_pool_task: task, current_attempt: None, current_sequence: None}
+        values |= {pool_task: task, current_attempt: None, current_sequence: None}
     with ExitStack() as stack:
         for variable, value in values.items():
             stack.callback(variable.reset, variable.set(value))

@@ -13,7 +13,7 @@ from weakref import WeakSet
 import asgiref.sync
 
 from django_belay._compat import event_loop
-from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt, started_by_handler
 
 # This becomes the current sequence at the task's first @step call. Until then, ctx calls ignore it.

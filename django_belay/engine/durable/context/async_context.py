@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
+from django_belay.engine.caller.step_definition import CostOption
 from django_belay.engine.durable.arguments import ctx_step_instances
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import recorded_time
@@ -19,7 +20,7 @@ from django_belay.engine.durable.cleanup.compensations import Compensation, decl
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.context.awaited import must_await
 from django_belay.engine.durable.context.sync_context import get_context
-from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.durable.waits.messages import Message, receive
 from django_belay.engine.durable.waits.races import race_tasks

@@ -7,7 +7,7 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, TypeVar, cast
 
-from django_belay.engine.durable.calls.sequences import current_sequence, get_caller
+from django_belay.engine.caller.sequences import current_sequence, get_caller
 
 F = TypeVar("F", bound=Callable[..., Any])
 

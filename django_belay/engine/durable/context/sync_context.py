@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
+from django_belay.engine.caller.step_definition import CostOption
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.arguments import ctx_step_instances
 from django_belay.engine.durable.attempt import Attempt
@@ -21,7 +22,7 @@ from django_belay.engine.durable.cleanup import undo
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.pools import joined
 from django_belay.engine.durable.context import log_capture
-from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.waits import messages, signal_waits
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.durable.waits.races import Race

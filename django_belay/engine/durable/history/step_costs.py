@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
-from typing import Any, TypeAlias
+from typing import Any
 
 from django_belay.contract import envelope
 from django_belay.contract.job import RunStatus
 from django_belay.contract.money import Cost
+from django_belay.engine.caller.step_definition import CostOption
 from django_belay.engine.durable.history.step_records import StepRecords
 from django_belay.engine.run import Halt, Run
 from django_belay.engine.services import Services
@@ -17,8 +18,6 @@ from django_belay.exceptions import Fail
 from django_belay.records.reserved import COST, TRANSACTION
 from django_belay.records.step_history import Header
 from django_belay.storage.base import NewStep
-
-CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
 
 FREE = Cost()
 #: The value of a marker that holds the cost of a step whose result is recorded separately.

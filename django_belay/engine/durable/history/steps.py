@@ -17,14 +17,7 @@ from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import budgets
 from django_belay.engine.durable.history.open_blocks import OpenBlocks
-from django_belay.engine.durable.history.step_costs import (
-    CHARGED,
-    FREE,
-    CostOption,
-    StepCosts,
-    StepSpec,
-    resolve_cost,
-)
+from django_belay.engine.durable.history.step_costs import CHARGED, FREE, StepCosts, StepSpec, resolve_cost
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -35,11 +28,9 @@ from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.base.steps import PendingStep
-from django_belay.utils.masking import UNSTORABLE
 
-__all__ = ["CostOption", "RecordedValue", "StepSpec", "Steps", "check_step_name", "foreign_step_error"]
+__all__ = ["RecordedValue", "StepSpec", "Steps", "foreign_step_error"]
 
-MAX_NAME_LENGTH = 255
 
 #: A step uses the status from the preceding write or claim only if the job's code has run for less than
 #: ``STATUS_GAP_S`` since, and that statement started less than ``STATUS_MAX_AGE`` ago.
@@ -365,19 +356,6 @@ class Steps(StepCosts):
 
 class _AlreadyRecorded(Exception):
     """Raised to roll back an atomic step that another run recorded first."""
-
-
-def check_step_name(name: object) -> None:
-    """Raise ``ValueError`` if ``name`` is not a valid step name."""
-    if not isinstance(name, str) or not name:
-        raise ValueError(f"A step name must be a non-empty string, got {name!r}.")
-    if is_reserved(name):
-        raise ValueError(f"Invalid step name {name!r}: names that start with '$' are reserved.")
-    if len(name) > MAX_NAME_LENGTH or UNSTORABLE.search(name):
-        raise ValueError(
-            f"Invalid step name {name[:40]!r}: use at most {MAX_NAME_LENGTH} characters, "
-            "without NUL characters or lone surrogates."
-        )
 
 
 def foreign_step_error(step: Step) -> ForeignReservedStep:

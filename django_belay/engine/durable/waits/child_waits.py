@@ -10,7 +10,6 @@ some of them are unfinished, ``park_again()`` can then park it without running i
 
 from __future__ import annotations
 
-import base64
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
@@ -21,6 +20,7 @@ from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
+from django_belay.engine.child_outcomes import read_outcome
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.child_jobs import ChildJobs, read_ids
 from django_belay.engine.durable.waits.base import Wait
@@ -86,7 +86,7 @@ class ChildrenWait(Wait[list[JSON]]):
         for job_id in self._ids:
             copied = history.steps.get(f"{CHILD}{job_id}")
             if copied:
-                self._outcomes[job_id] = _read_outcome(copied)
+                self._outcomes[job_id] = read_outcome(copied)
         failures = [fields for step in self._list_failure_records() for fields in read_value(step)]
         self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in failures}
         self._has_recorded_failures = bool(failures)
@@ -153,7 +153,7 @@ class ChildrenWait(Wait[list[JSON]]):
         is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
         if is_large and _has_unfinished(attempt, self._spawns):
             return False
-        outcomes = _read_outcomes(attempt, ids)
+        outcomes = read_outcomes(attempt, ids)
         if not all(is_terminal(outcome.state) for outcome in outcomes.values()):
             return False
         missing = [job_id for job_id in ids if job_id not in outcomes]
@@ -240,7 +240,7 @@ def park_again(attempt: Attempt) -> Awaiting | None:
     def must_wait() -> bool:
         if len(ids) > FEW_CHILDREN:
             return _has_unfinished(attempt, spawns)
-        return not all(is_terminal(outcome.state) for outcome in _read_outcomes(attempt, ids).values())
+        return not all(is_terminal(outcome.state) for outcome in read_outcomes(attempt, ids).values())
 
     if not must_wait():
         return None
@@ -253,7 +253,7 @@ def _list_ids(attempt: Attempt, spawns: Iterable[str]) -> list[int]:
     return [job_id for step in steps if step for job_id in read_ids(step)]
 
 
-def _read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutcome]:
+def read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutcome]:
     """Return the outcomes of those child jobs that exist. A run's first query includes the calls it replays."""
     storage = attempt.services.storage
     parent_id = attempt.job.id
@@ -329,16 +329,6 @@ def _split_failures(outcomes: Sequence[ChildOutcome]) -> list[list[JSON]]:
                 size = length
             parts[-1].append(fields)
     return parts
-
-
-def encode_outcome(outcome: ChildOutcome) -> bytes:
-    """Encode a child's outcome for a fork's history. The result may be in another SDK's format."""
-    return envelope.encode({**asdict(outcome), "result": base64.b64encode(outcome.result or b"").decode()})
-
-
-def _read_outcome(step: Step) -> ChildOutcome:
-    fields = envelope.decode(step.value)
-    return ChildOutcome(result=base64.b64decode(fields.pop("result")) or None, **fields)
 
 
 def _decode_result(outcome: ChildOutcome) -> JSON:

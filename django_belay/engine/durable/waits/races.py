@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
 
+from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.waits.base import BranchBlocked, Wait, branch_error, in_branch
 from django_belay.exceptions import Cancel, Interrupt, StepMismatch
 from django_belay.records.step_history import Header, join_path, read_value

@@ -8,8 +8,9 @@ from functools import partial
 
 from django_belay.contract import envelope, names
 from django_belay.contract.outcome import iso
+from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
+from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
 from django_belay.engine.legacy.in_place import may_be_polling
 from django_belay.parsing.durations import Duration

@@ -1,19 +1,18 @@
-"""Find the steps that stored compensations name. Nothing is imported for that."""
+"""Check the undo of a step, and find the steps that stored compensations name. Nothing is imported for that."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.caller.current import current_attempt
+from django_belay.engine.caller.step_definition import RESULT, StepDefinition
 from django_belay.engine.run import current_run
 from django_belay.exceptions import ConfigurationError
-
-if TYPE_CHECKING:
-    from django_belay.engine.durable.calls.step_call import StepDefinition
+from django_belay.inputs.signatures import read_signature
 
 # Each @step function that a worker defines without running a job.
 _definitions: WeakKeyDictionary[Callable[..., Any], StepDefinition] = WeakKeyDictionary()
@@ -63,3 +62,29 @@ def require_name(step: Callable[..., Any], caller: str) -> str:
             "is imported at startup."
         )
     return definition.name
+
+
+def check_undo(definition: StepDefinition, *, where: str) -> None:
+    """Raise ``ConfigurationError`` unless a step's undo can be called with its arguments and its result."""
+    undo = definition.undo
+    for option in ("undo_unfinished", "no_effect_on"):
+        if getattr(definition, option) and (undo is None or definition.atomic):
+            raise ConfigurationError(f"{where}: {option} needs undo, and a step that is not atomic.")
+    if undo is None:
+        return
+    if not is_step(undo):
+        raise ConfigurationError(f"{where}: undo must be a @step function.")
+    available = read_signature(definition.function).parameters
+    for name, parameter in read_signature(undo).parameters.items():
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            problem = "cannot be passed by name"
+        elif name == RESULT and name in available:
+            problem = "is also a parameter of the step"
+        elif name != RESULT and name not in available and parameter.default is parameter.empty:
+            problem = "would get no value"
+        else:
+            continue
+        raise ConfigurationError(
+            f"{where}: the parameter {name!r} of {undo.__name__}() {problem}. An undo gets the step's arguments "
+            f"by name ({', '.join(available) or 'it has none'}), and its return value as {RESULT!r}."
+        )

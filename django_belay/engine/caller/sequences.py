@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
-from django_belay.engine.durable.calls.blocks import block
-from django_belay.engine.durable.calls.unawaited import Unawaited
+from django_belay.engine.caller.blocks import block
+from django_belay.engine.caller.unawaited import Unawaited
 from django_belay.exceptions import Cancel
 from django_belay.records.step_history import Header, join_path
 from django_belay.registry import JobOptions

@@ -1,0 +1,75 @@
+"""The parts of the API that need the code that runs jobs. Other modules reach them through ``boundary.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from django_belay import _rate_options
+from django_belay._api.replay import replay
+from django_belay._compat import django_values
+from django_belay.engine.caller.step_definition import StepDefinition
+from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
+from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.next_call import was_next
+from django_belay.engine.durable.calls.step_call import StepCall
+from django_belay.engine.durable.context.async_context import get_async_context
+from django_belay.engine.durable.context.sync_context import get_context
+from django_belay.engine.durable.running_job import EnqueueCall, RunningJob, note_data_to_save, note_saved
+from django_belay.engine.durable.waits.deadlocks import list_blocked
+from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
+
+__all__ = [
+    "EnqueueCall",
+    "RunningJob",
+    "call_step",
+    "get_async_context",
+    "get_context",
+    "list_blocked",
+    "note_data_to_save",
+    "note_saved",
+    "replay",
+    "was_next",
+]
+
+
+def call_step(
+    attempt: Attempt,
+    definition: StepDefinition,
+    body: Callable[[], Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> Any:
+    """Run or replay a call of a ``@step`` function in a job. For an async step, return a coroutine that does."""
+    signature, parameters = definition.signature, definition.simple_parameters
+    ignored, timeout = definition.ignored, definition.retries.timeout
+    try:
+        if parameters is not None and not kwargs and len(args) == len(parameters):  # bind() is slow.
+            arguments = dict(zip(parameters, args, strict=True))
+        else:
+            arguments = signature.bind(*args, **kwargs).arguments
+    except TypeError:  # Another decorator may supply or consume arguments.
+        arguments = {"*": args, **kwargs}
+    test = attempt.services.crash_test
+    examine = test.argument_class if test else Argument
+    call = StepCall(
+        attempt,
+        definition,
+        (definition.function, args, kwargs, ignored),
+        {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
+        {
+            key: examine(value, django_values, is_self=key == "self")
+            for key, value in arguments.items()
+            if type(value) not in SCALARS and key not in ignored
+        },
+        arguments,
+        None
+        if definition.rate is None
+        else _rate_options.get_limit(definition, attempt.services.options.rates, signature, arguments),
+    )
+    if timeout is not None:
+        limit = await_with_timeout if definition.is_async else partial(call_with_timeout, attempt)
+        body = partial(limit, body, timeout, call.get_waited_s)
+    return call.create_coroutine(body) if definition.is_async else call.run(body)

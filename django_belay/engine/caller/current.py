@@ -1,0 +1,34 @@
+"""Find the attempt that the calling code belongs to, if any."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, TypeAlias
+
+from django_belay.engine.caller.sequences import CallSequence, current_sequence
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)
+
+
+PoolTask: TypeAlias = tuple["Attempt", CallSequence]
+# This becomes the current attempt and sequence at the call's first numbered call, such as a @step.
+pool_task: ContextVar[PoolTask | None] = ContextVar("belay_pool_task", default=None)
+
+
+def join_submitter() -> Attempt | None:
+    """Make a pool thread part of the running job that submitted its call, and return the job's attempt."""
+    task = pool_task.get()
+    if task is None or task[0].run.has_ended:
+        return None
+    current_attempt.set(task[0])
+    current_sequence.set(task[1])
+    return task[0]
+
+
+def is_outside_steps() -> bool:
+    """Return whether the caller is a job's code that is not in a step, and so runs again in each replay."""
+    sequence = current_sequence.get()
+    return current_attempt.get() is not None and sequence is not None and not sequence.parents

@@ -1,0 +1,28 @@
+"""Stand in for a module that only some processes need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+
+class Boundary:
+    """Has the attributes of the module that ``load`` imports, and calls it when the first one is read.
+
+    ``docs/internals/architecture.md`` lists the boundaries. Give type checkers the module itself, under the same name.
+    """
+
+    __slots__ = ("__dict__", "_load")
+
+    def __init__(self, load: Callable[[], ModuleType]) -> None:
+        self._load = load
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(
+            "_"
+        ):  # Tools that examine every global, such as doctest, must not load the module.
+            raise AttributeError(name)
+        module = self._load()
+        self.__dict__ = vars(module)  # Later reads do not get here.
+        return getattr(module, name)
