@@ -22,13 +22,13 @@ from django_belay.registry import JobOptions
 class _LazyKey:
     """Fills the empty slot ``idempotency_key`` when it is first read. ``repr()``, ``asdict()`` and copying read it."""
 
-    __slots__ = ("_get_key",)
+    __slots__ = ("_belay_get_key",)
 
     if not TYPE_CHECKING:  # A type checker would accept any attribute.
 
         def __getattr__(self, name: str) -> str:
             if name == "idempotency_key":
-                object.__setattr__(self, name, self._get_key())
+                object.__setattr__(self, name, self._belay_get_key())
             return object.__getattribute__(self, name)
 
 
@@ -65,7 +65,7 @@ class RunningStep:
     def create_info(self) -> StepInfo:
         """Return a ``StepInfo`` that requests the key only if it is read."""
         info = object.__new__(StepInfo)
-        for name, value in ("name", self.name), ("attempt", self.attempt), ("_get_key", self.get_key):
+        for name, value in ("name", self.name), ("attempt", self.attempt), ("_belay_get_key", self.get_key):
             object.__setattr__(info, name, value)
         return info
 
