@@ -573,6 +573,33 @@ def test_check_names_each_option_that_is_not_honored(project):
 
 
 @pytest.mark.full
+def test_check_accepts_settings_that_ask_for_what_the_bridge_does(project):
+    met = {  # Each setting has a value that the bridge meets, and one that it does not.
+        "worker_hijack_root_logger": (False, True),
+        "broker_connection_retry_on_startup": (True, False),
+        "worker_log_color": (False, True),
+        "worker_prefetch_multiplier": (1, 8),
+        "worker_pool": ("threads", "gevent"),
+        "worker_concurrency": (4, 5),
+        "worker_soft_shutdown_timeout": (20, 21),
+        "result_expires": (7200, 60),
+    }
+    belay = """
+BELAY["CELERY"]["ISOLATION"] = "thread"
+BELAY.update(CONCURRENCY=4, SHUTDOWN_GRACE=20, SIGNAL_TTL=7200, RETENTION={"succeeded": 7200})
+CELERY_TASK_ROUTES = {"shop.tasks.add": {"queue": "maths"}}
+"""
+
+    def check(index):
+        lines = [f"CELERY_{name.upper()} = {values[index]!r}" for name, values in met.items()]
+        create(project, settings=belay + "\n".join(lines), migrate=False)
+        return set(re.findall(r"does not honor the setting (\w+)", project.manage("check").stderr))
+
+    assert check(0) == set()
+    assert check(1) == met.keys() - {"worker_hijack_root_logger"}  # A default is never reported.
+
+
+@pytest.mark.full
 def test_task_module_that_cannot_be_imported_stops_only_the_worker(project):
     create(project, "import missing_dependency")
     assert "belay.W018" in project.manage("check").stderr

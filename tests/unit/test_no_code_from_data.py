@@ -227,7 +227,7 @@ def test_loggers_escape_their_arguments() -> None:
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/postgres.py:<module>", "contrib/sentry.py:report_worker_errors",
         # These only configure Celery's loggers.
-        "contrib/celery/worker.py:_set_up_logging", "contrib/celery/worker.py:_has_handlers",
+        "contrib/celery/worker.py:_set_up_logging", "contrib/celery/worker.py:has_log_handlers",
         "contrib/celery/worker.py:show_logs",
     }  # fmt: skip
 

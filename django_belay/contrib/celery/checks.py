@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from fnmatch import fnmatchcase
 
 from celery import Celery, Task, signals
@@ -17,7 +18,8 @@ from django_belay import conf
 from django_belay._compat.django import is_test_run
 from django_belay.contrib.celery import _compat, beat, broker
 from django_belay.contrib.celery.results import ResultBackend
-from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
+from django_belay.contrib.celery.routing import find_default_queue, get_concurrency, get_settings, is_bridged
+from django_belay.contrib.celery.worker import has_log_handlers
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.registry import registry
@@ -35,7 +37,28 @@ HONORED = (
     "beat_sync_every", "broker_url", "broker_read_url",
     "broker_write_url", "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
     "worker_redirect_stdouts", "worker_redirect_stdouts_level",
+    # Revocations are always stored, and no worker holds the tasks that are due later.
+    "worker_state_db", "worker_eta_task_limit",
 )  # fmt: skip
+#: The values that ask for what the bridge always does.
+ALWAYS_MET = {
+    # A worker waits for its storage, and reconnects after any error.
+    "broker_channel_error_retry": True,
+    "broker_connection_retry_on_startup": True,
+    # The bridge has no broker connection.
+    "broker_heartbeat": 0,
+    "broker_pool_limit": 0,
+    "worker_detect_quorum_queues": False,
+    "task_acks_on_failure": True,
+    "task_acks_on_timeout": True,
+    "task_default_delivery_mode": "persistent",
+    # A claimed task that finds no free slot is released almost at once.
+    "worker_disable_prefetch": True,
+    "worker_enable_prefetch_count_reduction": False,
+    "worker_prefetch_multiplier": 1,
+    "worker_hijack_root_logger": False,
+    "worker_log_color": False,
+}
 HONORED_BY_PROCESSES = ("worker_max_memory_per_child", "worker_max_tasks_per_child")
 #: A check cannot tell whether the project reads an option, so it never advises removing one.
 HARMLESS = (
@@ -128,12 +151,7 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
     prefixes: tuple[str, ...] = REPLACED
     if isinstance(app.backend, ResultBackend):
         prefixes += ("result_expires", "result_chord_expires", "result_failure_expires", "result_compression")
-    honored: tuple[str, ...] = HONORED
-    if get_settings().isolation == "process":
-        honored += HONORED_BY_PROCESSES
-    queues = {name for extension in registry.extensions for name in extension.get_queues()}
-    if len(queues) == 1 and not queues & conf.get_for_checks().named_queues:
-        honored += ("worker_concurrency",)
+    honored = {*HONORED, *_find_met_options(app)}
     for name in sorted(_compat.changed_options(app)):
         is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))
         if name.startswith(prefixes) and name not in honored and not is_still_used:
@@ -145,6 +163,32 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
             yield f"the exchange of queue {name!r}", "Each task is sent to one queue. Route it by queue name."
         for argument in sorted(set(queue.queue_arguments or ()) - {"x-max-priority", "x-queue-type"}):
             yield f"the argument {argument} of queue {name!r}", HARMLESS
+
+
+def _find_met_options(app: Celery) -> Iterator[str]:
+    """Yield the settings that ask for what the bridge does with this project's ``BELAY`` and ``LOGGING``."""
+    config = conf.get_for_checks()
+    has_processes = get_settings().isolation == "process"
+    if has_processes:
+        yield from HONORED_BY_PROCESSES
+    queues = {name for extension in registry.extensions for name in extension.get_queues()}
+    if (len(queues) == 1 and not queues & config.named_queues) or get_concurrency(app) == config.concurrency:
+        yield "worker_concurrency"
+    if not has_log_handlers():
+        yield "worker_task_log_format"
+    values = {
+        **ALWAYS_MET,
+        "worker_pool": "processes" if has_processes else "threads",
+        "worker_soft_shutdown_timeout": config.shutdown_grace_s,
+        "result_chord_expires": config.signal_ttl_s,
+        "result_failure_expires": config.signal_ttl_s,
+    }
+    if config.retention.get("succeeded") == config.signal_ttl:
+        values["result_expires"] = config.signal_ttl_s
+    for name, value in values.items():
+        configured = app.conf.get(name)
+        if (configured.total_seconds() if isinstance(configured, timedelta) else configured) == value:
+            yield name
 
 
 def _find_task_options(app: Celery) -> Iterator[tuple[str, str]]:

@@ -145,7 +145,7 @@ def _set_up_logging(app: Celery) -> None:
     root, task_logger = logging.getLogger(), logging.getLogger("celery.task")
     options = {"loglevel": root.getEffectiveLevel(), "logfile": None, "colorize": False}
     after_setup = signals.after_setup_logger, signals.after_setup_task_logger
-    if not _has_handlers() and any(map(_compat.has_project_receivers, after_setup)):
+    if not has_log_handlers() and any(map(_compat.has_project_receivers, after_setup)):
         app.log.setup_logging_subsystem(**options)  # The receivers expect Celery's handlers.
     elif not signals.setup_logging.send(None, format=app.log.format, **options):
         show_logs(app)
@@ -153,14 +153,14 @@ def _set_up_logging(app: Celery) -> None:
         signals.after_setup_task_logger.send(None, logger=task_logger, format=app.log.task_format, **options)
 
 
-def _has_handlers() -> bool:
+def has_log_handlers() -> bool:
     handlers = [item for name in ("celery.task", "celery", "") for item in logging.getLogger(name).handlers]
     return not all(isinstance(handler, logging.NullHandler) for handler in handlers)
 
 
 def show_logs(app: Celery) -> None:
     """Print the warnings of Celery and of task loggers, unless the project's ``LOGGING`` handles them."""
-    if not _has_handlers():
+    if not has_log_handlers():
         handler = logging.StreamHandler()
         handler.setFormatter(TaskFormatter(app.conf.worker_task_log_format, use_color=False))
         # The tracer attaches "data" to its record of a task's outcome, which the worker logs itself.
