@@ -24,9 +24,10 @@ from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._compat.django import is_test_run
 from django_belay._platform import IS_FOR_PRODUCTION
 from django_belay._rate_options import get_step_quotas
+from django_belay.checks import _drivers
 from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
 from django_belay.checks._tenants import check_tenants
-from django_belay.conf import _default_journal
+from django_belay.conf import _default_journal, exception_paths
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
 from django_belay.engine.async_middleware import is_guessed_async
@@ -59,9 +60,12 @@ def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[chec
         messages += check_tenants(config.postgres.database, databases or ())
         messages += _check_foreign_keys()
         messages += _check_leftover_journals()
+        messages += _drivers.check_psycopg()
     if config.journal is not None:
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
+    messages += _drivers.check_isolation_levels()
+    messages += _check_exception_paths(config)
     messages += _check_dotted_paths(config)
     messages += check_call('BELAY["BACKOFF"]', config.backoff, "attempt")
     if not config.has_default_alerts:
@@ -255,11 +259,18 @@ def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckM
     yield from _check_routing(alias, "not to the journal index", id="belay.W012")
 
 
+def _check_exception_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    """Check ``STEP_DEFAULTS``, and ``TASKS`` too, because workers do not run the checks of task backends."""
+    paths = dict.fromkeys(path for job in registry for path in exception_paths.find_paths(job.options))
+    loaders: list[Callable[[], object]] = [partial(conf.step_defaults, config), *(p.load for p in paths)]
+    for load in loaders:
+        try:
+            load()
+        except ConfigurationError as error:
+            yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
+
+
 def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    try:
-        conf.step_defaults(config)
-    except ConfigurationError as error:
-        yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
     paths = [("MIDDLEWARE", path) for path in config.middleware_paths]
     paths += [("META", path) for path in config.meta_paths]
     if config.clock_path is not None:

@@ -33,6 +33,7 @@ from django_belay.conf._celery import (
 )
 from django_belay.conf._defaults import apply_defaults, read_defaults
 from django_belay.conf._locale import capture_locale, restore_locale
+from django_belay.conf.exception_paths import import_exception
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits
 from django_belay.contract.notification import PokePolicy
@@ -43,7 +44,6 @@ from django_belay.engine.options import (
     MetaSource,
     QueueOptions,
     WorkerOptions,
-    is_exception_class,
 )
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.cron import CATCH_UP, to_expression
@@ -65,8 +65,11 @@ def _read_listen_dsn(options: Section, key: str, default: None) -> str | None:
     text = options.text(key, default)
     if text is None:
         return None
-    from psycopg import ProgrammingError  # The journal backend must work without psycopg.
-    from psycopg.conninfo import conninfo_to_dict
+    try:
+        from psycopg import ProgrammingError  # The journal backend must work without psycopg.
+        from psycopg.conninfo import conninfo_to_dict
+    except ImportError:
+        return text  # A system check reports this.
 
     try:
         ports = str(conninfo_to_dict(text).get("port", "")).split(",")
@@ -229,15 +232,11 @@ def step_defaults(config: Settings) -> dict[str, Any]:
     """Return ``STEP_DEFAULTS`` with its exception classes imported, or raise ``ConfigurationError``."""
     options = dict(config.step_defaults)
     for name in options.keys() & {"retry_on", "give_up_on"}:
-        options[name] = tuple(_import_error(one) if isinstance(one, str) else one for one in options[name])
+        options[name] = tuple(
+            import_exception('BELAY["STEP_DEFAULTS"]', one) if isinstance(one, str) else one
+            for one in options[name]
+        )
     return options
-
-
-def _import_error(path: str) -> Any:
-    error = import_callable("STEP_DEFAULTS", path)
-    if not is_exception_class(error):
-        raise ConfigurationError(f'BELAY["STEP_DEFAULTS"]: {path!r} must be an exception class.')
-    return error
 
 
 def served_queues(config: Settings) -> dict[str, QueueOptions]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, Self
 
+from django.apps import apps
 from django.conf import settings
 from django.core import checks
 
@@ -19,6 +20,7 @@ from django_belay import client, conf
 from django_belay._api import enqueue
 from django_belay._api.timezones import to_project_time
 from django_belay._options import merge_options
+from django_belay.conf import exception_paths
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, JobNotFound
@@ -43,8 +45,11 @@ from django_belay.tasks_backend._compat import (
 )
 from django_belay.tasks_backend._result import META_BACKEND, build_task_result, flip_priority, update_result
 from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
+from django_belay.utils.log import get_logger
 
 __all__ = ["BelayBackend", "BelayTask", "BelayTaskContext", "UnstorableResult"]
+
+logger = get_logger("django_belay.client")
 
 #: Options of ``@task`` and ``.using()`` that are stored with each job.
 ROW_OPTIONS = ("max_attempts", "unique", "serial", "budget", "meta", "partition_key", "encrypted")
@@ -53,7 +58,7 @@ ROW_OPTIONS = ("max_attempts", "unique", "serial", "budget", "meta", "partition_
 CODE_OPTIONS = ("backoff", "retry_on", "give_up_on", "timeout", "expires", "on_failure")
 
 #: Options for which ``TASKS[alias]["OPTIONS"]`` can set a default.
-BACKEND_OPTIONS = ("max_attempts", "backoff", "timeout", "expires", "encrypted")
+BACKEND_OPTIONS = ("max_attempts", "backoff", "retry_on", "give_up_on", "timeout", "expires", "encrypted")
 
 _ALL_OPTIONS = (*BACKEND_OPTIONS, "worker_loop")
 _DJANGO_OPTIONS = ("priority", "queue_name", "run_after", "backend")
@@ -115,7 +120,8 @@ class BelayBackend(BaseTaskBackend):
     """Stores tasks as jobs in the storage backend that ``BELAY`` configures.
 
     The job's kind is the task's dotted path, and its input is ``{"args": [...], "kwargs": {...}}``.
-    ``OPTIONS`` can set the default ``max_attempts``, ``backoff``, ``timeout``, ``expires`` and ``encrypted``.
+    ``OPTIONS`` can set the default ``max_attempts``, ``backoff``, ``retry_on``, ``give_up_on``, ``timeout``,
+    ``expires`` and ``encrypted``. It accepts dotted paths in place of exception classes.
     With ``"worker_loop": True``, async tasks run in the worker's event loop instead of a new one each.
     """
 
@@ -127,6 +133,8 @@ class BelayBackend(BaseTaskBackend):
 
     def validate_task(self, task: AnyTask) -> None:
         """Validate a task and register its function as a job. Raise ``InvalidTask`` if it is invalid."""
+        if apps.ready:
+            _log_missing_app()
         try:
             super().validate_task(task)
             register(task, self._options(task), _get_backend_class, worker_loop=self._uses_worker_loop())
@@ -199,7 +207,7 @@ class BelayBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Run the system checks for this backend's entry in ``TASKS``."""
-        return [*super().check(**kwargs), *self._check_options(), *self._check_queues()]
+        return [*super().check(**kwargs), *_check_app(), *self._check_options(), *self._check_queues()]
 
     def _options(self, task: AnyTask) -> JobOptions:
         """Return the job options for a task, with the backend's options as defaults."""
@@ -215,10 +223,11 @@ class BelayBackend(BaseTaskBackend):
         )
 
     def _defaults(self) -> JobOptions:
+        where = f'TASKS["{self.alias}"]["OPTIONS"]'
         options = {name: value for name, value in self.options.items() if name != "worker_loop"}
-        return merge_options(
-            JobOptions(), options, where=f'TASKS["{self.alias}"]["OPTIONS"]', allowed=_ALL_OPTIONS
-        )
+        for name in options.keys() & exception_paths.OPTIONS:
+            options[name] = exception_paths.replace_paths(f'{where}["{name}"]', options[name])
+        return merge_options(JobOptions(), options, where=where, allowed=_ALL_OPTIONS)
 
     def _uses_worker_loop(self) -> bool:
         value = self.options.get("worker_loop", False)
@@ -245,6 +254,24 @@ class BelayBackend(BaseTaskBackend):
                 hint=f'Add it to BELAY["QUEUES"], or run a worker with --queue {queue}.',
                 id="belay.W005",
             )
+
+
+def _check_app() -> Iterator[checks.CheckMessage]:
+    if not apps.is_installed("django_belay"):
+        yield checks.Warning(
+            'TASKS uses BelayBackend, but "django_belay" is not in INSTALLED_APPS, so this project has no '
+            "worker command and does not create the tables for jobs.",
+            hint='Add "django_belay" to INSTALLED_APPS, and run "manage.py migrate".',
+            id="belay.W049",
+        )
+
+
+@cache
+def _log_missing_app() -> None:
+    """Log that check once. Django skips it if nothing has imported ``django.tasks`` before the checks start."""
+    for message in _check_app():
+        if not message.is_silenced():
+            logger.warning("%s %s (%s)", message.msg, message.hint, message.id)
 
 
 def _get_backend_class(alias: str) -> type[BaseTaskBackend]:

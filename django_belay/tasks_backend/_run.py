@@ -14,6 +14,7 @@ from django_belay import conf
 from django_belay._api.run_signals import task_listeners
 from django_belay._api.timezones import to_project_time
 from django_belay._compat.django import set_return_value
+from django_belay.conf.exception_paths import find_paths
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.job import Job, Step
@@ -89,6 +90,8 @@ def _run(
     task: AnyTask, get_sender: GetSender, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
     attempt = get_attempt(ctx)
+    for path in find_paths(attempt.run.definition.options):
+        path.load()  # Report an invalid path even if no system check has run, as in drain().
     with attempt.run.engine():
         steps = _record_attempt(ctx)
     result = build_task_result(ctx.job, task, steps=steps)

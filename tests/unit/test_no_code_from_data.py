@@ -53,6 +53,7 @@ IMPORTS = {
     "_api/discovery.py:import_request_code": "the MIDDLEWARE and ROOT_URLCONF settings",
     "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
+    "conf/exception_paths.py:_import_nested": "exception classes in the BELAY and TASKS settings",
 }
 SQL = {
     "testing/_isolation.py:_execute": "an execute wrapper, which passes on the job's own query",

@@ -17,13 +17,14 @@ from uuid import UUID
 import django
 import pytest
 from asgiref.sync import async_to_sync
+from django.apps.registry import Apps
 from django.db import connection, transaction
 from django.test import override_settings
 from django.utils import timezone, translation
 
 pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
-from django_belay import client, current_context, replay, step
+from django_belay import client, current_context, replay, step, tasks_backend
 from django_belay.apps import _has_tasks
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import error_entry
@@ -417,6 +418,19 @@ def test_system_checks() -> None:
     assert warning.id == "belay.W005"
     assert "'attic'" in warning.msg
     assert BelayBackend("other", {}).check() == []
+
+
+@pytest.mark.parametrize("silenced", [[], ["belay.W049"]])
+def test_missing_app_is_reported(
+    silenced: list[str], settings: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings.SILENCED_SYSTEM_CHECKS = silenced
+    monkeypatch.setattr(tasks_backend, "apps", Apps([]))
+    [warning] = BelayBackend("other", {}).check()
+    assert (warning.id, warning.is_serious()) == ("belay.W049", False)
+    tasks_backend._log_missing_app.cache_clear()
+    assert len(_handles(tasks.noop.enqueue(), tasks.noop.enqueue())) == 2
+    assert caplog.text.count("not in INSTALLED_APPS") == (0 if silenced else 1)
 
 
 @pytest.mark.parametrize("task_object", [tasks.echo, tasks.echo_async], ids=["sync", "async"])

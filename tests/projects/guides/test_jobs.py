@@ -8,6 +8,8 @@ from datetime import timedelta
 import django
 import pytest
 
+from tests.integration.workers import stop_owner
+
 pytestmark = pytest.mark.slow
 
 #: Settings for a page whose jobs have ``...`` as their body. The test's ``body()`` runs in its place.
@@ -241,21 +243,35 @@ def test_middleware(guide):
     guide.until(lambda: "Returned 42" in guide.project.log() and "Returned 'south'" in guide.project.log())
 
 
-def test_django_tasks(guide):
+@pytest.mark.parametrize("database", ["postgres", "sqlite"])
+def test_django_tasks(guide, database, request):
+    if database == "sqlite":
+        path = guide.project.path
+        guide.project.database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path / "db.sqlite3")}
+        request.addfinalizer(lambda: (guide.project.close(), stop_owner(path / "db.sqlite3.belay")))
     tasks = """
+        from django.core.exceptions import ObjectDoesNotExist
+
         def fetch(url):
             return f"Text of {url}"
 
-        summarize = str.upper
+        def summarize(text):
+            if "deleted" in text:
+                raise ObjectDoesNotExist
+            return text.upper()
     """
     backport = """
         import sys, django_tasks
         INSTALLED_APPS.append("django_tasks")
         sys.modules["django.tasks"] = django_tasks
     """
-    settings = backport if django.VERSION < (6, 0) else ""
+    settings = (
+        backport if django.VERSION < (6, 0) else ""
+    ) + '\n        INSTALLED_APPS.remove("django_belay")\n'
     guide.open("django-tasks.md", files={"shop/tasks.py": tasks}, settings=settings, worker=False)
-    guide.run_next()
+    guide.run_rest()
+    assert "no issues" in guide.project.manage("check").stdout
+    assert guide("get_job(int(once.id)).job.max_attempts") == 1
     assert guide("result.status, get_job(int(result_id)).job.max_attempts") == ["READY", 5]
 
     guide.project.start_worker()
@@ -263,6 +279,11 @@ def test_django_tasks(guide):
     guide.execute("from shop.tasks import research; handle = get_job(int(research.enqueue('a').id))")
     assert guide("handle.result(60)") == "TEXT OF A"
     assert "download#1" in guide("[step.name for step in handle.steps()]")
+    guide.execute("from shop.tasks import archive; handle = get_job(int(archive.enqueue(42).id))")
+    assert guide("handle.result(60) == handle.id")
+    guide.execute("handle = get_job(int(research.enqueue('deleted').id))")
+    guide.wait_for_state("failed")
+    assert guide("handle.refresh().job.attempt") == 1
 
 
 def test_chunks(guide):
