@@ -11,6 +11,8 @@ from typing import Final, cast
 from django_belay.testing.embedded import Cluster, ClusterError, list_installations, start_cluster
 
 DEBIAN: Final = Path("/usr/lib/postgresql")
+#: ``.ci/run --full`` installs conda-forge's builds here.
+CONDA: Final = Path(__file__).resolve().parent.parent / ".venv" / "postgresql"
 
 
 @dataclass(kw_only=True, eq=False)
@@ -32,14 +34,17 @@ def start_standby(primary: Cluster) -> Standby:
 
 
 def find_version(major: int) -> Path:
-    """Return the installation directory of a PostgreSQL version, in the wheel or among Debian's packages."""
-    for installation in [*list_installations(), DEBIAN / str(major)]:
+    """Return the installation directory of a PostgreSQL version from the wheel, Debian or conda-forge."""
+    for installation in [*list_installations(), DEBIAN / str(major), CONDA / str(major)]:
         server = installation / "bin" / "postgres"
         if server.exists():
             output = subprocess.run([server, "--version"], capture_output=True, text=True, check=True).stdout
             if f" {major}." in output:
                 return installation
-    raise ClusterError(f"PostgreSQL {major} was not found. Install the Debian package postgresql-{major}.")
+    raise ClusterError(
+        f"PostgreSQL {major} was not found. Install the Debian package postgresql-{major}, or run: "
+        f"micromamba create -p {CONDA / str(major)} -c conda-forge postgresql={major}"
+    )
 
 
 def start_version(major: int) -> Cluster:

@@ -1,4 +1,4 @@
-# The checks that need only Python. .ci/run has the full set: see CONTRIBUTING.md.
+# The checks that need no Debian packages. .ci/run has the full set: see CONTRIBUTING.md.
 name: CI
 
 on:
@@ -22,8 +22,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # constraints.txt selects Django 5.2, 6.0, 6.1 and 6.1 for these versions.
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        # constraints.txt selects Django 5.2, 6.0 and then 6.1 for these versions.
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -39,6 +39,23 @@ jobs:
         run: python3 -m tests --postgres=embedded
       - name: Run the slower suites
         run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
+
+  postgresql:
+    name: PostgreSQL 17
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create -q -y -p "$PWD/.venv/postgresql/17" -c conda-forge postgresql=17
+      - run: python3 -m tests --postgres=embedded --require-tools tests/platforms/test_versions.py -k 17
 
   macos:
     name: macOS

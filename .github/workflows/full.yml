@@ -23,4 +23,5 @@ jobs:
           persist-credentials: false
           fetch-depth: 0  # Some tests run earlier releases, and one lane runs the previous release's tests.
       - uses: mamba-org/setup-micromamba@v2
+      - uses: dtolnay/rust-toolchain@stable  # Builds orjson for a Python that it has no wheel for.
       - run: bash .ci/run --full

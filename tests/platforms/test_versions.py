@@ -24,7 +24,7 @@ VERSION_SENSITIVE_TESTS = (
 )
 
 
-@pytest.fixture(params=[15, 16])
+@pytest.fixture(params=[15, 16, 17])
 def older(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     try:
         find_version(request.param)

@@ -161,7 +161,7 @@ def test_changed_lock_is_enforced(ready: Checkout) -> None:
     assert "pip exited with status 1" in err
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_lock_satisfies_the_declared_dependencies(python: str) -> None:
     def applicable(lines):
         versions = {"python_version": python, "python_full_version": f"{python}.0"}
