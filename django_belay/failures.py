@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 from django.db.models import F, Q
-from django.db.models.lookups import Exact
 
 from django_belay import bulk, client, conf
 from django_belay._api.timezones import to_utc
@@ -20,7 +19,7 @@ from django_belay.contract.job import Job as JobRow
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step, retrying_condition
-from django_belay.queries.last_error import ErrorSummary, FailureKey
+from django_belay.queries.last_error import ErrorSummary
 from django_belay.queries.retrying import current_errors
 from django_belay.records import resumption
 from django_belay.records.erasure import ERASED
@@ -192,11 +191,6 @@ def _build_group(
         sample_id=max(matches, key=lambda member: member.last).job_id,
         trend=[ages[age] for age in reversed(range(TREND_SLOTS))],
     )
-
-
-def error_condition(exception: str, location: str) -> Q:
-    """Return the condition that selects the jobs with the exception and location of a ``FailureGroup``."""
-    return Q(Exact(FailureKey(current_errors()), f"{exception}@{location}"))
 
 
 def stored_jobs() -> Any:

@@ -9,14 +9,9 @@ from django.contrib import admin
 
 from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, WorkflowList
 
-from .approvals import ApprovalAdmin
-from .charts import HistoryAdmin
-from .cron import CronAdmin
-from .failures import FailureAdmin
 from .job import JobAdmin
-from .overview.views import OverviewAdmin
-from .queue import QueueAdmin
-from .workflow_list.views import WorkflowListAdmin
+from .named_objects import CronAdmin, QueueAdmin
+from .single_pages import ApprovalAdmin, FailureAdmin, HistoryAdmin, OverviewAdmin, WorkflowListAdmin
 
 
 def register(site: admin.AdminSite) -> None:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django import forms
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop
 
@@ -33,12 +31,15 @@ from django_belay.models import Job
 from django_belay.storage.base import JobFilter
 
 from .approval_query import can_answer, find_waiting
-from .base import PageAdmin, has_perm
+from .base import has_perm
 from .formatting import format_timestamp
 from .history import log_changes
 from .job_query import ScanResult
 from .payload import format_arguments, sanitize
 from .urls import link, page_url, parse_digits
+
+if TYPE_CHECKING:
+    from django_belay.admin.single_pages import ApprovalAdmin
 
 JOBS_PER_PAGE: Final = 20
 
@@ -63,71 +64,67 @@ class AnswerForm(forms.Form):
     )
 
 
-class ApprovalAdmin(PageAdmin):
-    """Prompts require ``view_job_payload``. Answering also requires ``signal_job``."""
+def page_view(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    if request.method == "POST":
+        return _answer(model_admin, request)
+    if job_id := parse_digits(request.GET.get("job", "")):
+        return _render(model_admin, request, ScanResult([job_id]))
+    after = parse_digits(request.GET.get("after", "")) or 0
+    return _render(model_admin, request, find_waiting(after=after, limit=JOBS_PER_PAGE))
 
-    @method_decorator(transaction.non_atomic_requests)
-    def page_view(self, request: HttpRequest) -> HttpResponse:
-        self.require_view_permission(request)
-        if request.method == "POST":
-            return self._answer(request)
-        if job_id := parse_digits(request.GET.get("job", "")):
-            return self._render(request, ScanResult([job_id]))
-        after = parse_digits(request.GET.get("after", "")) or 0
-        return self._render(request, find_waiting(after=after, limit=JOBS_PER_PAGE))
 
-    def _answer(self, request: HttpRequest) -> HttpResponse:
-        if not can_answer(request):
-            raise PermissionDenied
-        answer, decision = AnswerForm(request.POST), request.POST.get("belay-decision")
-        if answer.errors.keys() - {"comment"} or decision not in ("approve", "reject"):
-            raise BadRequest("A job, a request and a decision are required.")
-        data = answer.cleaned_data
-        job_only = ScanResult([data["job"]])
-        if answer.errors:
-            return self._render(request, job_only, answer)
-        options = {"by": request.user, "comment": data["comment"], "request_id": data["request"]}
-        try:
-            shown = _find_shown_request(data)
-            if decision == "approve":
-                approvals.approve(data["job"], data=request.POST, **options)
-            else:
-                approvals.reject(data["job"], **options)
-        except InvalidAnswer:
-            return self._render(request, job_only, answer)
-        except (ApprovalNotPending, JobNotFound) as error:
-            self.message_user(request, sanitize(str(error)), messages.ERROR)
-        except BelayError as error:
-            answer.add_error(None, str(error))
-            return self._render(request, job_only, answer)
+def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
+    if not can_answer(request):
+        raise PermissionDenied
+    answer, decision = AnswerForm(request.POST), request.POST.get("belay-decision")
+    if answer.errors.keys() - {"comment"} or decision not in ("approve", "reject"):
+        raise BadRequest("A job, a request and a decision are required.")
+    data = answer.cleaned_data
+    job_only = ScanResult([data["job"]])
+    if answer.errors:
+        return _render(model_admin, request, job_only, answer)
+    options = {"by": request.user, "comment": data["comment"], "request_id": data["request"]}
+    try:
+        shown = _find_shown_request(data)
+        if decision == "approve":
+            approvals.approve(data["job"], data=request.POST, **options)
         else:
-            text = _APPROVED if decision == "approve" else _REJECTED
-            # The log names the request by its ID, because reading it needs no permission to view payloads.
-            log_changes(
-                request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data
-            )
-            name = quote_prompt(shown.prompt) if shown and shown.prompt else data["request"]
-            self.message_user(request, sanitize(_(text) % {**data, "request": name}), messages.SUCCESS)
-            with suppress(BelayError):  # The answer is stored even if the index is behind.
-                wait_for_index()
-        job_id = parse_digits(request.GET.get("job", ""))
-        return HttpResponseRedirect(page_url("job_change", job_id) if job_id else request.get_full_path())
+            approvals.reject(data["job"], **options)
+    except InvalidAnswer:
+        return _render(model_admin, request, job_only, answer)
+    except (ApprovalNotPending, JobNotFound) as error:
+        model_admin.message_user(request, sanitize(str(error)), messages.ERROR)
+    except BelayError as error:
+        answer.add_error(None, str(error))
+        return _render(model_admin, request, job_only, answer)
+    else:
+        text = _APPROVED if decision == "approve" else _REJECTED
+        # The log names the request by its ID, because reading it needs no permission to view payloads.
+        log_changes(request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data)
+        name = quote_prompt(shown.prompt) if shown and shown.prompt else data["request"]
+        model_admin.message_user(request, sanitize(_(text) % {**data, "request": name}), messages.SUCCESS)
+        with suppress(BelayError):  # The answer is stored even if the index is behind.
+            wait_for_index()
+    job_id = parse_digits(request.GET.get("job", ""))
+    return HttpResponseRedirect(page_url("job_change", job_id) if job_id else request.get_full_path())
 
-    def _render(
-        self, request: HttpRequest, jobs: ScanResult, answer: AnswerForm | None = None
-    ) -> HttpResponse:
-        """Display the requests of ``jobs``. ``answer`` is a submission to show again with its errors."""
-        after = jobs.ids[-1] if jobs.has_more else jobs.end
-        return self.render_page(
-            request,
-            "approvals",
-            _("Approvals"),
-            approvals=list(_build_cards(request, jobs.ids, answer)),
-            with_payloads=has_perm(request, "view_job_payload"),
-            can_answer=can_answer(request),
-            next_url=page_url("approval_changelist", after=after) if after else "",
-            first_url=page_url("approval_changelist") if request.GET or answer else "",
-        )
+
+def _render(
+    model_admin: ApprovalAdmin, request: HttpRequest, jobs: ScanResult, answer: AnswerForm | None = None
+) -> HttpResponse:
+    """Display the requests of ``jobs``. ``answer`` is a submission to show again with its errors."""
+    after = jobs.ids[-1] if jobs.has_more else jobs.end
+    return model_admin.render_page(
+        request,
+        "approvals",
+        _("Approvals"),
+        approvals=list(_build_cards(request, jobs.ids, answer)),
+        with_payloads=has_perm(request, "view_job_payload"),
+        can_answer=can_answer(request),
+        next_url=page_url("approval_changelist", after=after) if after else "",
+        first_url=page_url("approval_changelist") if request.GET or answer else "",
+    )
 
 
 def _find_shown_request(data: dict[str, Any]) -> approvals.PendingApproval | None:

@@ -32,6 +32,7 @@ from django_belay.models import (
     WorkflowList,
 )
 
+from .boundary import pages
 from .urls import bind_to_site, page_url
 
 #: The models that have admin pages, in the order of the navigation row.
@@ -129,14 +130,12 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
         The template calls the functions. By then, an error can't break the view's transaction.
         """
-        from .tabs import get_tab_count  # It indirectly imports this module.
-
         site = self.admin_site
         return [
             (
                 capfirst(str(model._meta.verbose_name_plural)),
                 page_url(f"{model._meta.model_name}_changelist"),
-                partial(get_tab_count, model),
+                partial(pages.tabs.get_tab_count, model),
             )
             for model in PAGE_MODELS
             if site.is_registered(model) and site.get_model_admin(model).has_view_permission(request)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, time, timedelta
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
@@ -24,10 +24,12 @@ from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.exceptions import SchemaError, StorageError
 from django_belay.queries.history import Counts, add_up, read_series, read_slots
 
-from .base import PageAdmin
 from .formatting import format_dollars
 from .payload import sanitize
 from .urls import link, page_url
+
+if TYPE_CHECKING:
+    from django_belay.admin.single_pages import HistoryAdmin
 
 PERIODS: Final = {
     "hour": gettext_lazy("Last hour"),
@@ -309,15 +311,14 @@ class Selection:
         return page_url("history_changelist", period=new.period, queue=new.queue, kind=new.kind)
 
 
-class HistoryAdmin(PageAdmin):
-    def page_view(self, request: HttpRequest) -> HttpResponse:
-        self.require_view_permission(request)
-        selection = Selection.from_request(request)
-        try:
-            context = _get_context(selection)
-        except (SchemaError, StorageError) as error:
-            context = {"problem": str(error)}
-        return self.render_page(request, "history", _("History"), **context)
+def page_view(model_admin: HistoryAdmin, request: HttpRequest) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    selection = Selection.from_request(request)
+    try:
+        context = _get_context(selection)
+    except (SchemaError, StorageError) as error:
+        context = {"problem": str(error)}
+    return model_admin.render_page(request, "history", _("History"), **context)
 
 
 def _get_context(selection: Selection) -> dict[str, Any]:

@@ -6,15 +6,12 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, Final
 from zoneinfo import available_timezones
 
 from django import forms
-from django.core.exceptions import PermissionDenied
-from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils import formats
-from django.utils.decorators import method_decorator
 from django.utils.html import format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -33,10 +30,13 @@ from django_belay.schedules import Schedule
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
 from .formatting import format_timestamp, schedule_badge, schedule_expression, with_problem
-from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
+from .object_actions import ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
+
+if TYPE_CHECKING:
+    from django_belay.admin.named_objects import CronAdmin
 
 _CATCH_UP: Final = {"latest": _("Run the latest only"), "all": _("Run all"), "none": _("Skip all")}
 _UNREGISTERED: Final = _(
@@ -246,122 +246,119 @@ def _run_now(name: str, data: dict[str, Any]) -> str:
     return format_html(gettext("Job {} was enqueued."), job_link)
 
 
-class CronAdmin(NamedObjectAdmin):
-    """Admin for schedules, whether defined in settings or at runtime."""
+ACTIONS: Final[Sequence[ObjectAction]] = (
+    ObjectAction(
+        name="run",
+        label=_("Run now"),
+        permission="run_cron",
+        title=_("Run %(name)s now"),
+        description=_("One job will be enqueued immediately. The next scheduled run is not affected."),
+        perform=_run_now,
+        log_message=_("Triggered manually."),
+    ),
+    ObjectAction(
+        name="pause",
+        label=_("Pause"),
+        permission="change_cron",
+        title=_("Pause %(name)s"),
+        description=_(
+            "The schedule will not run until it is resumed. Runs missed while it is paused are skipped."
+        ),
+        perform=call_with_name(schedules.pause, _("Schedule paused.")),
+        log_message=_("Paused."),
+    ),
+    ObjectAction(
+        name="resume",
+        label=_("Resume"),
+        permission="change_cron",
+        title=_("Resume %(name)s"),
+        description=_("The schedule will resume at its next scheduled time."),
+        perform=call_with_name(schedules.resume, _("Schedule resumed.")),
+        log_message=_("Resumed."),
+    ),
+    ObjectAction(
+        name="delete",
+        label=_("Delete"),
+        permission="change_cron",
+        title=_("Delete %(name)s"),
+        description=_(
+            "The runtime definition will be deleted. If a schedule with the same name is defined in "
+            "settings, it will apply again."
+        ),
+        perform=call_with_name(schedules.delete, _("Schedule deleted.")),
+        log_message=_("Deleted."),
+        redirect_to_list=True,
+    ),
+)
 
-    caption = _("Schedules defined in settings or at runtime")
 
-    object_actions: ClassVar = (
-        ObjectAction(
-            name="run",
-            label=_("Run now"),
-            permission="run_cron",
-            title=_("Run %(name)s now"),
-            description=_("One job will be enqueued immediately. The next scheduled run is not affected."),
-            perform=_run_now,
-            log_message=_("Triggered manually."),
-        ),
-        ObjectAction(
-            name="pause",
-            label=_("Pause"),
-            permission="change_cron",
-            title=_("Pause %(name)s"),
-            description=_(
-                "The schedule will not run until it is resumed. Runs missed while it is paused are skipped."
-            ),
-            perform=call_with_name(schedules.pause, _("Schedule paused.")),
-            log_message=_("Paused."),
-        ),
-        ObjectAction(
-            name="resume",
-            label=_("Resume"),
-            permission="change_cron",
-            title=_("Resume %(name)s"),
-            description=_("The schedule will resume at its next scheduled time."),
-            perform=call_with_name(schedules.resume, _("Schedule resumed.")),
-            log_message=_("Resumed."),
-        ),
-        ObjectAction(
-            name="delete",
-            label=_("Delete"),
-            permission="change_cron",
-            title=_("Delete %(name)s"),
-            description=_(
-                "The runtime definition will be deleted. If a schedule with the same name is defined in "
-                "settings, it will apply again."
-            ),
-            perform=call_with_name(schedules.delete, _("Schedule deleted.")),
-            log_message=_("Deleted."),
-            redirect_to_list=True,
-        ),
+def get_list_rows() -> Iterator[tuple[str, dict[str, str]]]:
+    now = conf.clock().now()
+    for schedule in schedules.list():
+        yield schedule.name, _summary(schedule, now)
+
+
+def find(name: str) -> Schedule:
+    return schedules.get(name)
+
+
+def edit(
+    model_admin: CronAdmin, request: HttpRequest, obj: Schedule | None, extra: dict[str, Any]
+) -> HttpResponse:
+    """Display the schedule form. A valid form is saved only after its next runs have been previewed."""
+    form = CronForm(request.POST if request.method == "POST" else None, request=request, schedule=obj)
+    runs: Sequence[datetime] | None = None
+    if form.is_valid():
+        entry, warning = form.entry(), form.get_queue_warning()
+        digest = _preview_digest(entry, warning)
+        if request.POST.get("seen") == digest and _save(model_admin, request, entry):
+            return HttpResponseRedirect(model_admin.change_url(entry["name"]))
+        slots = parse_schedule(entry["expression"], entry["timezone"]).after(conf.clock().now())
+        runs = list(islice(slots, PREVIEW_RUNS))
+        extra = {**extra, "seen": digest, "zone": entry["timezone"], "warning": warning}
+    title = (
+        gettext("Add schedule")
+        if obj is None
+        else gettext("Schedule %(name)s") % {"name": sanitize(obj.name)}
+    )
+    now = conf.clock().now()
+    return model_admin.render_page(
+        request,
+        "cron",
+        title,
+        form=form if model_admin.can_change(request) and not (obj and obj.is_external) else None,
+        runs=None if runs is None else [_format_run(run, extra["zone"], now) for run in runs],
+        **({} if obj is None else _detail_context(model_admin, request, obj, now)),
+        **extra,
     )
 
-    def has_add_permission(self, request: HttpRequest) -> bool:
-        return self.can_change(request)
 
-    def get_list_rows(self) -> Iterator[tuple[str, dict[str, str]]]:
-        now = conf.clock().now()
-        for schedule in schedules.list():
-            yield schedule.name, _summary(schedule, now)
+def _detail_context(
+    model_admin: CronAdmin, request: HttpRequest, schedule: Schedule, now: datetime
+) -> dict[str, Any]:
+    return {
+        "name": schedule.name,
+        "jobs_url": jobs_url(cron=schedule.name),
+        "summary": _summary(schedule, now),
+        "is_external": schedule.is_external,
+        "note": _get_note(schedule),
+        "action_buttons": model_admin.get_action_buttons(
+            request, schedule.name, _available_actions(schedule)
+        ),
+    }
 
-    def find(self, name: str) -> Schedule:
-        return schedules.get(name)
 
-    @method_decorator(transaction.non_atomic_requests)
-    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        if not self.has_add_permission(request):
-            raise PermissionDenied
-        return self.edit(request, None, extra_context or {})
+def _save(model_admin: CronAdmin, request: HttpRequest, entry: dict[str, Any]) -> bool:
+    def put() -> str:
+        schedules.put(**entry)
+        return gettext("Schedule saved.")
 
-    def edit(self, request: HttpRequest, obj: Schedule | None, extra: dict[str, Any]) -> HttpResponse:
-        """Display the schedule form. A valid form is saved only after its next runs have been previewed."""
-        form = CronForm(request.POST if request.method == "POST" else None, request=request, schedule=obj)
-        runs: Sequence[datetime] | None = None
-        if form.is_valid():
-            entry, warning = form.entry(), form.get_queue_warning()
-            digest = _preview_digest(entry, warning)
-            if request.POST.get("seen") == digest and self._save(request, entry):
-                return HttpResponseRedirect(self.change_url(entry["name"]))
-            slots = parse_schedule(entry["expression"], entry["timezone"]).after(conf.clock().now())
-            runs = list(islice(slots, PREVIEW_RUNS))
-            extra = {**extra, "seen": digest, "zone": entry["timezone"], "warning": warning}
-        title = (
-            gettext("Add schedule")
-            if obj is None
-            else gettext("Schedule %(name)s") % {"name": sanitize(obj.name)}
-        )
-        now = conf.clock().now()
-        return self.render_page(
-            request,
-            "cron",
-            title,
-            form=form if self.can_change(request) and not (obj and obj.is_external) else None,
-            runs=None if runs is None else [_format_run(run, extra["zone"], now) for run in runs],
-            **({} if obj is None else self._detail_context(request, obj, now)),
-            **extra,
-        )
-
-    def _detail_context(self, request: HttpRequest, schedule: Schedule, now: datetime) -> dict[str, Any]:
-        return {
-            "name": schedule.name,
-            "jobs_url": jobs_url(cron=schedule.name),
-            "summary": _summary(schedule, now),
-            "is_external": schedule.is_external,
-            "note": _get_note(schedule),
-            "action_buttons": self.get_action_buttons(request, schedule.name, _available_actions(schedule)),
-        }
-
-    def _save(self, request: HttpRequest, entry: dict[str, Any]) -> bool:
-        def put() -> str:
-            schedules.put(**entry)
-            return gettext("Schedule saved.")
-
-        return self.apply_change(
-            request,
-            entry["name"],
-            put,
-            log_message=lambda: gettext("Set expression to %(expression)s and job to %(kind)s.") % entry,
-        )
+    return model_admin.apply_change(
+        request,
+        entry["name"],
+        put,
+        log_message=lambda: gettext("Set expression to %(expression)s and job to %(kind)s.") % entry,
+    )
 
 
 _ORIGINS: Final = {

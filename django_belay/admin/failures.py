@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.http import urlencode
@@ -17,7 +17,7 @@ from django_belay.records.wait_record import parse_utc_timestamp
 
 from .actions.definitions import ACTIONS
 from .actions.selection import MAX_GROUPS, get_text, load_last_errors
-from .base import PageAdmin, has_perm
+from .base import has_perm
 from .changelist.filters import FailureFilter
 from .charts import render_bars
 from .error_display import describe_exception, get_error_message, get_traceback
@@ -25,51 +25,49 @@ from .formatting import time_tag
 from .payload import sanitize
 from .urls import jobs_url, page_url
 
+if TYPE_CHECKING:
+    from django_belay.admin.single_pages import FailureAdmin
 
-class FailureAdmin(PageAdmin):
-    """Admin for the failures page. Without the payload permission, jobs are grouped only by kind."""
 
-    def page_view(self, request: HttpRequest) -> HttpResponse:
-        self.require_view_permission(request)
-        names = ("queue", "kind", "q", "dismissed")
-        filters = {name: text for name in names if (text := get_text(request.GET, name))}
-        before = parse_utc_timestamp(request.GET.get("before"))
-        with_payloads = has_perm(request, "view_job_payload")
-        failures = group_failures(
-            queue=filters.get("queue"),
-            kind=filters.get("kind"),
-            before=before,
-            by_error=with_payloads,
-            search=filters.get("q", ""),
-            include_dismissed="dismissed" in filters,
-        )
-        older = failures.older and page_url(
-            "failure_changelist", **filters, before=failures.older.isoformat()
-        )
-        has_more = bool(older or before)
-        return self.render_page(
-            request,
-            "failures",
-            _("Failures"),
-            groups=list(_describe_groups(failures, filters, has_more=has_more, with_payloads=with_payloads)),
-            hidden_groups=max(len(failures.groups) - MAX_GROUPS, 0),
-            filters=filters,
-            labels={name: sanitize(text) for name, text in filters.items()},
-            is_filtered=bool(filters.keys() - {"dismissed"} or before),
-            is_partial=has_more or failures.more_retrying,
-            limit=format_number(MAX_JOBS),
-            period=format_duration(failures.period),
-            older_url=older,
-            toggle_url=page_url(
-                "failure_changelist", **{**filters, "dismissed": None if "dismissed" in filters else 1}
-            ),
-            with_payloads=with_payloads,
-            buttons=[
-                (ACTIONS[name].label, page_url("job_act", name))
-                for name in ("retry", "dismiss", "cancel")
-                if ACTIONS[name].is_allowed(request)
-            ],
-        )
+def page_view(model_admin: FailureAdmin, request: HttpRequest) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    names = ("queue", "kind", "q", "dismissed")
+    filters = {name: text for name in names if (text := get_text(request.GET, name))}
+    before = parse_utc_timestamp(request.GET.get("before"))
+    with_payloads = has_perm(request, "view_job_payload")
+    failures = group_failures(
+        queue=filters.get("queue"),
+        kind=filters.get("kind"),
+        before=before,
+        by_error=with_payloads,
+        search=filters.get("q", ""),
+        include_dismissed="dismissed" in filters,
+    )
+    older = failures.older and page_url("failure_changelist", **filters, before=failures.older.isoformat())
+    has_more = bool(older or before)
+    return model_admin.render_page(
+        request,
+        "failures",
+        _("Failures"),
+        groups=list(_describe_groups(failures, filters, has_more=has_more, with_payloads=with_payloads)),
+        hidden_groups=max(len(failures.groups) - MAX_GROUPS, 0),
+        filters=filters,
+        labels={name: sanitize(text) for name, text in filters.items()},
+        is_filtered=bool(filters.keys() - {"dismissed"} or before),
+        is_partial=has_more or failures.more_retrying,
+        limit=format_number(MAX_JOBS),
+        period=format_duration(failures.period),
+        older_url=older,
+        toggle_url=page_url(
+            "failure_changelist", **{**filters, "dismissed": None if "dismissed" in filters else 1}
+        ),
+        with_payloads=with_payloads,
+        buttons=[
+            (ACTIONS[name].label, page_url("job_act", name))
+            for name in ("retry", "dismiss", "cancel")
+            if ACTIONS[name].is_allowed(request)
+        ],
+    )
 
 
 def _describe_groups(

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, ClassVar, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from django import forms
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -29,10 +29,13 @@ from django_belay.queues import QueueInfo
 
 from .base import has_perm
 from .formatting import with_problem
-from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
+from .object_actions import ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import jobs_url
+
+if TYPE_CHECKING:
+    from django_belay.admin.named_objects import QueueAdmin
 
 #: Maps the path of an invalid option to the form field that shows the error.
 _FIELDS: Final[Mapping[tuple[str, ...], str]] = {
@@ -202,94 +205,95 @@ def _resume(name: str, data: dict[str, Any]) -> str:
     return gettext("Queue resumed.")
 
 
-class QueueAdmin(NamedObjectAdmin):
-    """Admin for queues, whether defined in settings or at runtime."""
+ACTIONS: Final[Sequence[ObjectAction]] = (
+    ObjectAction(
+        name="pause",
+        label=_("Pause"),
+        permission="change_queue",
+        title=_("Pause queue %(name)s"),
+        description=_(
+            "Workers will stop claiming jobs from this queue within a few seconds. Running jobs will "
+            "continue, and new jobs will wait."
+        ),
+        perform=_pause,
+        log_message=_("Paused."),
+        form=NodeForm,
+    ),
+    ObjectAction(
+        name="resume",
+        label=_("Resume"),
+        permission="change_queue",
+        title=_("Resume queue %(name)s"),
+        description=_(
+            "Workers will claim jobs from this queue again. Pauses for all nodes and for individual "
+            "nodes must be resumed separately. A queue that is paused in settings stays paused."
+        ),
+        perform=_resume,
+        log_message=_("Resumed."),
+        form=NodeForm,
+    ),
+    ObjectAction(
+        name="forget",
+        label=_("Reset to settings"),
+        permission="change_queue",
+        title=_("Reset queue %(name)s to its settings"),
+        description=_("All limits and pauses set at runtime will be removed."),
+        perform=call_with_name(queues.delete, _("Queue reset to its settings.")),
+        log_message=_("Reset to settings."),
+    ),
+)
 
-    caption = _("Queues defined in settings or at runtime")
 
-    object_actions: ClassVar = (
-        ObjectAction(
-            name="pause",
-            label=_("Pause"),
-            permission="change_queue",
-            title=_("Pause queue %(name)s"),
-            description=_(
-                "Workers will stop claiming jobs from this queue within a few seconds. Running jobs will "
-                "continue, and new jobs will wait."
-            ),
-            perform=_pause,
-            log_message=_("Paused."),
-            form=NodeForm,
-        ),
-        ObjectAction(
-            name="resume",
-            label=_("Resume"),
-            permission="change_queue",
-            title=_("Resume queue %(name)s"),
-            description=_(
-                "Workers will claim jobs from this queue again. Pauses for all nodes and for individual "
-                "nodes must be resumed separately. A queue that is paused in settings stays paused."
-            ),
-            perform=_resume,
-            log_message=_("Resumed."),
-            form=NodeForm,
-        ),
-        ObjectAction(
-            name="forget",
-            label=_("Reset to settings"),
-            permission="change_queue",
-            title=_("Reset queue %(name)s to its settings"),
-            description=_("All limits and pauses set at runtime will be removed."),
-            perform=call_with_name(queues.delete, _("Queue reset to its settings.")),
-            log_message=_("Reset to settings."),
-        ),
+def get_list_rows() -> Iterator[tuple[str, dict[str, str]]]:
+    for info in queues.list():
+        yield info.name, _summary(info)
+
+
+def find(name: str) -> QueueInfo:
+    return queues.get(name)
+
+
+def edit(
+    model_admin: QueueAdmin, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]
+) -> HttpResponse:
+    is_post = request.method == "POST"
+    form = QueueForm(request.POST) if is_post else QueueForm(initial=_to_initial(obj.opts or {}))
+    if form.is_valid() and _save(model_admin, request, obj.name, form):
+        return HttpResponseRedirect(model_admin.change_url(obj.name))
+    has_overrides = queues.has_overrides(obj)
+    paused = obj.is_paused or bool(obj.paused_nodes)
+    available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
+    action_names = [name for name in available if available[name]]
+    return model_admin.render_page(
+        request,
+        "queue",
+        gettext("Queue %(name)s") % {"name": sanitize(obj.name)},
+        name=obj.name,
+        jobs_url=jobs_url(queue=obj.name),
+        status=_status_badge(obj),
+        limits=list(_describe_limits(obj.effective)),
+        busiest=_describe_keys(obj) if has_perm(request, "view_job_payload") else None,
+        problems=obj.problems,
+        spelling_warning=get_spelling_warning(obj.name),
+        has_elixir_jobs=bool(find_elixir_queues()),
+        updated=format_relative(obj.updated_at, conf.clock().now()) if obj.updated_at else "",
+        action_buttons=model_admin.get_action_buttons(request, obj.name, action_names),
+        form=form if model_admin.can_change(request) else None,
+        settings=list(_describe_limits(_options_from_settings(obj.name))),
+        **extra,
     )
 
-    def get_list_rows(self) -> Iterator[tuple[str, dict[str, str]]]:
-        for info in queues.list():
-            yield info.name, _summary(info)
 
-    def find(self, name: str) -> QueueInfo:
-        return queues.get(name)
+def _save(model_admin: QueueAdmin, request: HttpRequest, name: str, form: QueueForm) -> bool:
+    def put() -> str:
+        queues.put(name, **form.opts)
+        return ngettext(
+            "Queue saved. Workers will apply the change within %(count)s second.",
+            "Queue saved. Workers will apply the change within %(count)s seconds.",
+            round(conf.get().sync_interval_s),
+        ) % {"count": round(conf.get().sync_interval_s)}
 
-    def edit(self, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]) -> HttpResponse:
-        is_post = request.method == "POST"
-        form = QueueForm(request.POST) if is_post else QueueForm(initial=_to_initial(obj.opts or {}))
-        if form.is_valid() and self._save(request, obj.name, form):
-            return HttpResponseRedirect(self.change_url(obj.name))
-        has_overrides = queues.has_overrides(obj)
-        paused = obj.is_paused or bool(obj.paused_nodes)
-        available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
-        action_names = [name for name in available if available[name]]
-        return self.render_page(
-            request,
-            "queue",
-            gettext("Queue %(name)s") % {"name": sanitize(obj.name)},
-            name=obj.name,
-            jobs_url=jobs_url(queue=obj.name),
-            status=_status_badge(obj),
-            limits=list(_describe_limits(obj.effective)),
-            busiest=_describe_keys(obj) if has_perm(request, "view_job_payload") else None,
-            problems=obj.problems,
-            spelling_warning=get_spelling_warning(obj.name),
-            has_elixir_jobs=bool(find_elixir_queues()),
-            updated=format_relative(obj.updated_at, conf.clock().now()) if obj.updated_at else "",
-            action_buttons=self.get_action_buttons(request, obj.name, action_names),
-            form=form if self.can_change(request) else None,
-            settings=list(_describe_limits(_options_from_settings(obj.name))),
-            **extra,
-        )
-
-    def _save(self, request: HttpRequest, name: str, form: QueueForm) -> bool:
-        def put() -> str:
-            queues.put(name, **form.opts)
-            return ngettext(
-                "Queue saved. Workers will apply the change within %(count)s second.",
-                "Queue saved. Workers will apply the change within %(count)s seconds.",
-                round(conf.get().sync_interval_s),
-            ) % {"count": round(conf.get().sync_interval_s)}
-
-        return self.apply_change(request, name, put, log_message=lambda: gettext("Limits changed."))
+    return model_admin.apply_change(request, name, put, log_message=lambda: gettext("Limits changed."))
 
 
 def _summary(info: QueueInfo) -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final
 
@@ -17,9 +16,6 @@ from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.safestring import SafeString
 
-from django_belay.models import Job
-
-from .formatting import job_badge
 from .payload import sanitize
 
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
@@ -83,33 +79,3 @@ def link(text: object, url: str) -> SafeString:
     """Render a link, or only the text if ``url`` is empty."""
     label = text if isinstance(text, SafeString) else sanitize(str(text))
     return format_html('<a href="{}">{}</a>', url, label) if url else format_html("{}", label)
-
-
-@dataclass(frozen=True, slots=True)
-class JobUrls:
-    """A builder for the URLs and links on a job's detail page.
-
-    Attributes:
-        filters: The changelist query string to preserve.
-        viewable: The names of the models that the user may view.
-    """
-
-    filters: str = ""
-    viewable: frozenset[str] = frozenset({"job"})
-
-    def job(self, job_id: int, page: str = "job_change", /, **query: Any) -> str:
-        """Return the URL of a job page, preserving the changelist filters."""
-        return page_url(page, job_id, **query, _changelist_filters=self.filters or None)
-
-    def value(self, job_id: int, source: str, name: str = "") -> str:
-        """Return the URL that shows one of the job's payloads in full."""
-        return page_url("job_value", job_id, of=source, name=name or None)
-
-    def link(self, text: str, page: str, /, *args: Any, **query: Any) -> SafeString:
-        """Render a link, or only the text if the user may not view the page."""
-        can_view = page.partition("_")[0] in self.viewable
-        return link(text, page_url(page, *args, **query) if can_view else "")
-
-    def job_link(self, job: Job, text: str) -> SafeString:
-        """Render a link to a job, followed by its state badge."""
-        return format_html("{} {}", self.link(text, "job_change", job.pk), job_badge(job))

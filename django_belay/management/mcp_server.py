@@ -35,6 +35,7 @@ from django_belay.management import output
 from django_belay.management.next_commands import list_commands
 from django_belay.parsing import parse_name
 from django_belay.problems import find_problems
+from django_belay.queries.retrying import error_condition
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records.approval_record import is_raw_answer
 from django_belay.storage.base import Controlled
@@ -157,7 +158,7 @@ class Tools:
             self.require("view_job_payload")
             if exception is None or location is None:
                 raise ToolError("Pass both exception and location, as returned by list_failures.")
-            jobs = jobs.filter(failures.error_condition(exception, location))
+            jobs = jobs.filter(error_condition(exception, location))
         if search is not None:
             self.require("view_job_payload")
             jobs = filter_terms(jobs, parse_terms(search))

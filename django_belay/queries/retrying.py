@@ -7,7 +7,7 @@ from typing import Any
 from django.db.models import BooleanField, Case, F, IntegerField, JSONField, Q, When
 from django.db.models.lookups import Exact
 
-from django_belay.queries.last_error import ColumnFunc
+from django_belay.queries.last_error import ColumnFunc, FailureKey
 
 
 class StepRetry(ColumnFunc):
@@ -83,3 +83,8 @@ def step_errors(default: Any = None) -> Case:
 def current_errors() -> Case:
     """Return the errors of the step that a job waits to retry, or else the job's own."""
     return step_errors(default=F("errors"))
+
+
+def error_condition(exception: str, location: str) -> Q:
+    """Return the condition that selects the jobs with the exception and location of a ``FailureGroup``."""
+    return Q(Exact(FailureKey(current_errors()), f"{exception}@{location}"))

@@ -29,6 +29,7 @@ from django_belay.storage.base import Controlled
 
 from . import repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
+from .menu import MENU
 
 Text: TypeAlias = "str | Promise"
 Perform: TypeAlias = Callable[[Sequence[int], ActionParams], Iterable[Controlled]]
@@ -64,7 +65,6 @@ class Action:
         resumes: Whether the jobs repeat their unanswered calls, so that the page warns about old idempotency keys.
         order: The order for jobs in a workflow, if it matters.
         recursive: Whether the action also applies to the jobs' descendants.
-        is_single: Whether the action takes exactly one job, and so is not in the changelist's menu.
         batch_size: Jobs processed between deadline checks. Keep it small if each job needs a transaction.
         setting: The lowercase ``BELAY`` key that enables the action, if any.
         page: Applies the action to a single job and returns the context for a result page. Its second
@@ -86,10 +86,14 @@ class Action:
     resumes: bool = False
     order: Order | None = None
     recursive: bool = False
-    is_single: bool = False
     batch_size: int = 10
     setting: str = ""
     page: Callable[[int, bool], dict[str, Any]] | None = None
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the action takes exactly one job, as those outside the changelist's menu do."""
+        return self.name not in MENU
 
     def is_allowed(self, request: HttpRequest) -> bool:
         """Return whether the action is enabled and the user has permission to run it."""
@@ -171,7 +175,7 @@ def _describe_descendants(jobs: JobListQuerySet) -> str:
 
 _CANCEL: Final = Action(
     name="cancel",
-    label=_("Cancel"),
+    label=MENU["cancel"],
     permission=actions.Cancel.permission,
     effects={
         **_effects(actions.Cancel.states, _("Cancelled immediately.")),
@@ -192,7 +196,7 @@ _ALL: Final = (
     Action(
         name="retry",
         resumes=True,
-        label=_("Retry"),
+        label=MENU["retry"],
         permission=actions.Retry.permission,
         effects={
             "ready": _("Is backing off after an error. Its next attempt becomes due immediately."),
@@ -214,7 +218,7 @@ _ALL: Final = (
     Action(
         name="retry_force",
         resumes=True,
-        label=_("Force retry"),
+        label=MENU["retry_force"],
         permission=actions.Retry.permission,
         effects=_effects(
             actions.Retry.states,
@@ -251,7 +255,6 @@ _ALL: Final = (
             "Continue only if its compensations undid nothing. They run again if the job fails or is cancelled again."
         ),
         describe_impact=repair.describe_advice,
-        is_single=True,
     ),
     Action(
         name="retry_budget",
@@ -272,11 +275,10 @@ _ALL: Final = (
         perform=repair.retry,
         log_message=repair.describe_retry,
         form=repair.RetryBudgetForm,
-        is_single=True,
     ),
     Action(
         name="dismiss",
-        label=_("Dismiss"),
+        label=MENU["dismiss"],
         permission=actions.Dismiss.permission,
         effects=_effects(
             actions.Dismiss.states, _("Stays failed, but is no longer reported. It can still be retried.")
@@ -303,11 +305,10 @@ _ALL: Final = (
         log_message=repair.describe_fork,
         form=repair.ForkForm,
         note=_("Steps that run again repeat their side effects."),
-        is_single=True,
     ),
     Action(
         name="run_now",
-        label=_("Run now"),
+        label=MENU["run_now"],
         permission=actions.Reschedule.permission,
         effects={
             "ready": _("Becomes due immediately, regardless of its scheduled time."),
@@ -327,7 +328,7 @@ _ALL: Final = (
     replace(
         _CANCEL,
         name="cancel_tree",
-        label=_("Cancel with descendants"),
+        label=MENU["cancel_tree"],
         effects={
             **_effects(actions.Cancel.states, _("Cancelled immediately, along with its descendants.")),
             "running": _("Stops at its next step. Its descendants are also cancelled."),
@@ -346,7 +347,7 @@ _ALL: Final = (
     ),
     Action(
         name="signal",
-        label=_("Send signal"),
+        label=MENU["signal"],
         permission="signal_job",
         effects={
             **_effects(INCOMPLETE, _("Receives the signal when it next checks for it.")),
@@ -368,7 +369,7 @@ _ALL: Final = (
     ),
     Action(
         name="clear_signal",
-        label=_("Clear signal"),
+        label=MENU["clear_signal"],
         permission="signal_job",
         effects=_effects(
             INCOMPLETE, _("The signal is removed. Steps that have already read it are not affected.")
@@ -383,7 +384,7 @@ _ALL: Final = (
     ),
     Action(
         name="steer",
-        label=_("Steer"),
+        label=MENU["steer"],
         permission="steer_job",
         effects=_effects(INCOMPLETE, _("Receives the steering payload when it next checks for one.")),
         title=ngettext_lazy("Steer %(count)s job", "Steer %(count)s jobs", "count"),
@@ -395,7 +396,7 @@ _ALL: Final = (
     ),
     Action(
         name="move",
-        label=_("Move"),
+        label=MENU["move"],
         permission=actions.Move.permission,
         effects=_effects(actions.Move.states, _("Only the queue or priority changes.")),
         title=ngettext_lazy("Move %(count)s job", "Move %(count)s jobs", "count"),
@@ -406,7 +407,7 @@ _ALL: Final = (
     ),
     Action(
         name="freeze",
-        label=_("Freeze"),
+        label=MENU["freeze"],
         permission=actions.Freeze.permission,
         effects={
             "ready": _("Does not run until it is unfrozen."),
@@ -420,7 +421,7 @@ _ALL: Final = (
     Action(
         name="unfreeze",
         resumes=True,
-        label=_("Unfreeze"),
+        label=MENU["unfreeze"],
         permission=actions.Unfreeze.permission,
         effects=_effects(
             actions.Unfreeze.states, _("Becomes ready again, or continues waiting for its signal.")
@@ -434,7 +435,7 @@ _ALL: Final = (
     ),
     Action(
         name="replay",
-        label=_("Replay"),
+        label=MENU["replay"],
         permission="replay_job",
         effects=_effects(STATES, _("The current code runs against the recorded steps. Nothing is saved.")),
         title=ngettext_lazy("Replay %(count)s job", "Replay %(count)s jobs", "count"),
@@ -455,7 +456,7 @@ _ALL: Final = (
     ),
     Action(
         name="erase",
-        label=_("Erase payload"),
+        label=MENU["erase"],
         permission=actions.Erase.permission,
         effects=_effects(
             actions.Erase.states,
@@ -477,5 +478,5 @@ _ALL: Final = (
     ),
 )
 
-#: All actions by name, in menu order.
+#: All actions by name.
 ACTIONS: Final[Mapping[str, Action]] = {action.name: action for action in _ALL}

@@ -2,30 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.core.signing import BadSignature
-from django.db import transaction
-from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
-from django.urls import URLPattern, path
-from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.base import has_perm
-from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import get_error_message
 from django_belay.admin.formatting import HTML, state_badge
 from django_belay.admin.history import log_changes
@@ -44,6 +39,9 @@ from . import scope, selection
 from .definitions import ACTIONS, Action, Text
 from .forms import MAX_SCANNED_JOBS, ActionForm
 from .progress import ActionRun, SkippedJobs, advance
+
+if TYPE_CHECKING:
+    from django_belay.admin.job import JobAdmin
 
 #: Maximum number of jobs listed on the confirmation page.
 MAX_LISTED_JOBS = 10
@@ -109,203 +107,184 @@ _SKIP_MESSAGES = {
 }
 
 
-def _as_admin_action(action: Action) -> Callable[..., HttpResponse]:
-    """Wrap an action as a Django admin action that displays the confirmation page."""
-
-    def confirm(admin: JobActionsAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse:
-        is_all = request.POST.get("select_across") == "1"
-        ids = None if is_all else _parse_ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
-        return admin.confirm(
-            request, action, scope.create_run(action, ids=ids, query=request.GET.urlencode())
-        )
-
-    confirm.__name__ = action.name
-    confirm.short_description = action.label  # type: ignore[attr-defined]
-    return confirm
+def confirm_selected(model_admin: JobAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    """Display the confirmation page for the jobs that are selected in the changelist."""
+    action, is_all = ACTIONS[name], request.POST.get("select_across") == "1"
+    ids = None if is_all else parse_ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
+    return model_admin.confirm(
+        request, action, scope.create_run(action, ids=ids, query=request.GET.urlencode())
+    )
 
 
-class JobActionsAdmin(JobListAdmin):
-    """The part of ``JobAdmin`` that provides actions."""
+def action_view(model_admin: JobAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    """Handle the POST requests that confirm, start and continue an action."""
+    if name not in ACTIONS:
+        raise Http404
+    action = ACTIONS[name]
+    if not (action.is_allowed(request) and model_admin.has_view_permission(request)):
+        raise PermissionDenied
+    if request.method != "POST":
+        return HttpResponseRedirect(page_url("job_changelist"))
+    if "run" in request.POST:
+        return _continue_run(model_admin, request, action)
+    ids = parse_ids(request.POST.getlist("ids")) or None
+    query, back = request.POST.get("query"), _origin_url(request.POST)
+    groups = [] if ids else request.POST.getlist("group")
+    if groups:
+        query = request.POST.get("from_query", "")
+    elif ids is None and query is None:
+        if request.POST.get("from") != "failures":
+            raise BadRequest("Either 'ids' or 'query' is required.")
+        model_admin.message_user(request, _("Select at least one group first."), messages.WARNING)
+        return HttpResponseRedirect(back)
+    if action.is_single and len(ids or ()) != 1:
+        raise BadRequest("This action takes exactly one job ID.")
+    run = scope.create_run(action, ids=ids, query=query, back=back)
+    return model_admin.confirm(request, action, replace(run, groups=groups))
 
-    actions = [_as_admin_action(action) for action in ACTIONS.values() if not action.is_single]
 
-    def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
-        """Return only the actions that the user may run."""
-        actions = super().get_actions(request, action_location)
-        return {
-            name: action
-            for name, action in actions.items()
-            if name not in ACTIONS or ACTIONS[name].is_allowed(request)
-        }
+def confirm(
+    model_admin: JobAdmin,
+    request: HttpRequest,
+    action: Action,
+    run: ActionRun,
+    form: ActionForm | None = None,
+) -> HttpResponse:
+    """Display the confirmation page, with the job count and the action's effect for each state."""
+    jobs = _selected_jobs(model_admin, request, run)
+    to_change = scope.to_change(action, jobs)
+    limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
+    changed = scope.count_by_state(to_change, run, limit=limit)
+    # A group holds only jobs that the action applies to.
+    to_skip = scope.select_by_ids([]) if run.groups else scope.to_skip(action, jobs)
+    skipped = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
+    is_truncated = changed.has_more and jobs.requires_scan and not run.groups
+    # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
+    run.cursor = changed.oldest - 1 if is_truncated else 0
+    changed = replace(changed, has_more=changed.has_more and not is_truncated)
+    run.total, run.has_more, run.skipped = changed.total, changed.has_more, []
+    can_pin = run.ids is None and not changed.has_more and changed.total <= scope.MAX_PINNED_IDS
+    run.pinned_ids = list(changed.newest) if can_pin else None
+    for state, count in skipped.by_state.items():
+        run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
+    if run.groups:  # The form reads only the newest jobs, so it need not search for them again.
+        to_change = scope.select_by_ids(changed.newest[: MAX_SCANNED_JOBS + 1])
+    context: dict[str, Any] = {
+        "title": _title(action, run),
+        "action": action,
+        "form": form or action.form(request=request, jobs=to_change),
+        "run": run.to_token(request.user.pk),
+        "can_start": run.total or run.has_more,
+        "searched_from": changed.oldest if is_truncated else None,
+        "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
+        "key_warning": _warn_about_keys(changed) if action.resumes else "",
+        "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
+        "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
+        "criteria": _describe_selection(model_admin, request, run),
+        "is_grouped": bool(run.groups),
+        "preview": list(_preview_rows(request, changed.newest[:MAX_LISTED_JOBS])),
+        "back": _return_url(run),
+    }
+    return model_admin.render_page(request, "confirm", **context)
 
-    def response_action(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
-        """Validate the selected IDs first, because malformed IDs cause a server error in Django."""
-        _parse_ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
-        return super().response_action(request, queryset, *args, **kwargs)
 
-    def get_urls(self) -> list[URLPattern]:
-        action_view = self.admin_site.admin_view(self.action_view)
-        return [path("act/<str:name>/", action_view, name="belay_job_act"), *super().get_urls()]
+def _continue_run(model_admin: JobAdmin, request: HttpRequest, action: Action) -> HttpResponse:
+    try:
+        run = ActionRun.from_token(request.POST["run"], request.user.pk)
+    except BadSignature:
+        model_admin.message_user(request, _("The page has expired. Select the jobs again."), messages.ERROR)
+        return HttpResponseRedirect(page_url("job_changelist"))
+    if run.action != action.name:
+        raise PermissionDenied
+    selected = (
+        _selected_jobs(model_admin, request, run)
+        if run.pinned_ids is None
+        else scope.select_by_ids(run.pinned_ids)
+    )
+    jobs = scope.to_change(action, selected)
+    if run.params is None:
+        form = action.form(request.POST, request=request, jobs=jobs)
+        if not form.is_valid():
+            return model_admin.confirm(request, action, run, form)
+        run.params = dict(form.cleaned_data)
+    if action.page is not None and run.ids is not None and len(run.ids) == 1:
+        return _render_result(model_admin, request, action, run)
+    problem = ""
+    try:
+        require_owner()  # Otherwise the outbox would apply the action without a result to report or log.
+        has_remaining = advance(run, action, jobs, partial(_log, request, action, run, conf.clock().now()))
+    except BelayError as error:
+        has_remaining, problem = True, str(error)
+    if has_remaining:
+        return _render_progress(model_admin, request, action, run, problem)
+    return _report(model_admin, request, action, run)
 
-    @method_decorator(transaction.non_atomic_requests)
-    def action_view(self, request: HttpRequest, name: str) -> HttpResponse:
-        """Handle the POST requests that confirm, start and continue an action."""
-        if name not in ACTIONS:
-            raise Http404
-        action = ACTIONS[name]
-        if not (action.is_allowed(request) and self.has_view_permission(request)):
-            raise PermissionDenied
-        if request.method != "POST":
-            return HttpResponseRedirect(page_url("job_changelist"))
-        if "run" in request.POST:
-            return self._continue_run(request, action)
-        ids = _parse_ids(request.POST.getlist("ids")) or None
-        query, back = request.POST.get("query"), _origin_url(request.POST)
-        groups = [] if ids else request.POST.getlist("group")
-        if groups:
-            query = request.POST.get("from_query", "")
-        elif ids is None and query is None:
-            if request.POST.get("from") != "failures":
-                raise BadRequest("Either 'ids' or 'query' is required.")
-            self.message_user(request, _("Select at least one group first."), messages.WARNING)
-            return HttpResponseRedirect(back)
-        if action.is_single and len(ids or ()) != 1:
-            raise BadRequest("This action takes exactly one job ID.")
-        run = scope.create_run(action, ids=ids, query=query, back=back)
-        return self.confirm(request, action, replace(run, groups=groups))
 
-    def confirm(
-        self, request: HttpRequest, action: Action, run: ActionRun, form: ActionForm | None = None
-    ) -> HttpResponse:
-        """Display the confirmation page, with the job count and the action's effect for each state."""
-        jobs = self._selected_jobs(request, run)
-        to_change = scope.to_change(action, jobs)
-        limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
-        changed = scope.count_by_state(to_change, run, limit=limit)
-        # A group holds only jobs that the action applies to.
-        to_skip = scope.select_by_ids([]) if run.groups else scope.to_skip(action, jobs)
-        skipped = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
-        is_truncated = changed.has_more and jobs.requires_scan and not run.groups
-        # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
-        run.cursor = changed.oldest - 1 if is_truncated else 0
-        changed = replace(changed, has_more=changed.has_more and not is_truncated)
-        run.total, run.has_more, run.skipped = changed.total, changed.has_more, []
-        can_pin = run.ids is None and not changed.has_more and changed.total <= scope.MAX_PINNED_IDS
-        run.pinned_ids = list(changed.newest) if can_pin else None
-        for state, count in skipped.by_state.items():
-            run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
-        if run.groups:  # The form reads only the newest jobs, so it need not search for them again.
-            to_change = scope.select_by_ids(changed.newest[: MAX_SCANNED_JOBS + 1])
-        context: dict[str, Any] = {
-            "title": _title(action, run),
-            "action": action,
-            "form": form or action.form(request=request, jobs=to_change),
-            "run": run.to_token(request.user.pk),
-            "can_start": run.total or run.has_more,
-            "searched_from": changed.oldest if is_truncated else None,
-            "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
-            "key_warning": _warn_about_keys(changed) if action.resumes else "",
-            "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
-            "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
-            "criteria": self._describe_selection(request, run),
-            "is_grouped": bool(run.groups),
-            "preview": list(_preview_rows(request, changed.newest[:MAX_LISTED_JOBS])),
-            "back": _return_url(run),
-        }
-        return self.render_page(request, "confirm", **context)
+def _render_result(
+    model_admin: JobAdmin, request: HttpRequest, action: Action, run: ActionRun
+) -> HttpResponse:
+    """Run the action on a single job and display its result page."""
+    assert action.page is not None
+    assert run.ids is not None
+    require_owner()  # A subprocess would wait for one.
+    result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
+    _log(request, action, run, conf.clock().now(), [Job(pk=run.ids[0])])
+    return model_admin.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
 
-    def _continue_run(self, request: HttpRequest, action: Action) -> HttpResponse:
-        try:
-            run = ActionRun.from_token(request.POST["run"], request.user.pk)
-        except BadSignature:
-            self.message_user(request, _("The page has expired. Select the jobs again."), messages.ERROR)
-            return HttpResponseRedirect(page_url("job_changelist"))
-        if run.action != action.name:
-            raise PermissionDenied
-        selected = (
-            self._selected_jobs(request, run)
-            if run.pinned_ids is None
-            else scope.select_by_ids(run.pinned_ids)
-        )
-        jobs = scope.to_change(action, selected)
-        if run.params is None:
-            form = action.form(request.POST, request=request, jobs=jobs)
-            if not form.is_valid():
-                return self.confirm(request, action, run, form)
-            run.params = dict(form.cleaned_data)
-        if action.page is not None and run.ids is not None and len(run.ids) == 1:
-            return self._render_result(request, action, run)
-        problem = ""
-        try:
-            require_owner()  # Otherwise the outbox would apply the action without a result to report or log.
-            has_remaining = advance(
-                run, action, jobs, partial(_log, request, action, run, conf.clock().now())
-            )
-        except BelayError as error:
-            has_remaining, problem = True, str(error)
-        if has_remaining:
-            return self._render_progress(request, action, run, problem)
-        return self._report(request, action, run)
 
-    def _render_result(self, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
-        """Run the action on a single job and display its result page."""
-        assert action.page is not None
-        assert run.ids is not None
-        require_owner()  # A subprocess would wait for one.
-        result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
-        _log(request, action, run, conf.clock().now(), [Job(pk=run.ids[0])])
-        return self.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
+def _render_progress(
+    model_admin: JobAdmin, request: HttpRequest, action: Action, run: ActionRun, problem: str
+) -> HttpResponse:
+    context: dict[str, Any] = {
+        "title": _title(action, run),
+        "action": action,
+        "run": run.to_token(request.user.pk),
+        "progress": _progress_message(run),
+        "processed": run.processed,
+        "total": None if run.has_more or run.tree_stack else max(run.total, run.processed),
+        "results": _build_messages(run, action),
+        "problem": problem,
+        "back": _return_url(run),
+    }
+    return model_admin.render_page(request, "run", **context)
 
-    def _render_progress(
-        self, request: HttpRequest, action: Action, run: ActionRun, problem: str
-    ) -> HttpResponse:
-        context: dict[str, Any] = {
-            "title": _title(action, run),
-            "action": action,
-            "run": run.to_token(request.user.pk),
-            "progress": _progress_message(run),
-            "processed": run.processed,
-            "total": None if run.has_more or run.tree_stack else max(run.total, run.processed),
-            "results": _build_messages(run, action),
-            "problem": problem,
-            "back": _return_url(run),
-        }
-        return self.render_page(request, "run", **context)
 
-    def _report(self, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
-        if not run.has_more and run.processed < run.total:
-            run.skip("state_changed", count=run.total - run.processed)
-        with suppress(BelayError):  # The action succeeded even if the index is behind.
-            wait_for_index()
-        summary, *skipped = _build_messages(run, action)
-        self.message_user(
-            request, summary, messages.SUCCESS if run.done or run.requested else messages.WARNING
-        )
-        if skipped:
-            self.message_user(request, " ".join(skipped), messages.WARNING)
-        if "X-Belay-Run" in request.headers:
-            return HttpResponse(status=204)
-        return HttpResponseRedirect(_return_url(run))
+def _report(model_admin: JobAdmin, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
+    if not run.has_more and run.processed < run.total:
+        run.skip("state_changed", count=run.total - run.processed)
+    with suppress(BelayError):  # The action succeeded even if the index is behind.
+        wait_for_index()
+    summary, *skipped = _build_messages(run, action)
+    model_admin.message_user(
+        request, summary, messages.SUCCESS if run.done or run.requested else messages.WARNING
+    )
+    if skipped:
+        model_admin.message_user(request, " ".join(skipped), messages.WARNING)
+    if "X-Belay-Run" in request.headers:
+        return HttpResponse(status=204)
+    return HttpResponseRedirect(_return_url(run))
 
-    def _selected_jobs(self, request: HttpRequest, run: ActionRun) -> JobListQuerySet:
-        """Return the jobs that currently match the run's IDs or query string."""
-        if run.ids is not None:
-            return scope.select_by_ids(run.ids)
-        if run.groups:
-            return selection.select_groups(request, run)
-        try:
-            return self.get_selection(request, run.query or "").queryset
-        except IncorrectLookupParameters as error:
-            raise BadRequest("'query' is not a valid changelist query string.") from error
 
-    def _describe_selection(self, request: HttpRequest, run: ActionRun) -> list[str]:
-        """Return the errors and filters that select the run's jobs, unless they were selected by ID."""
-        if run.ids is not None:
-            return []
-        if run.groups:
-            return list(selection.describe_groups(run))
-        filters = selection.describe_filters(self.get_selection(request, run.query or ""))
-        return list(filters) or [_("No filter is set, so every job is selected.")]
+def _selected_jobs(model_admin: JobAdmin, request: HttpRequest, run: ActionRun) -> JobListQuerySet:
+    """Return the jobs that currently match the run's IDs or query string."""
+    if run.ids is not None:
+        return scope.select_by_ids(run.ids)
+    if run.groups:
+        return selection.select_groups(request, run)
+    try:
+        return model_admin.get_selection(request, run.query or "").queryset
+    except IncorrectLookupParameters as error:
+        raise BadRequest("'query' is not a valid changelist query string.") from error
+
+
+def _describe_selection(model_admin: JobAdmin, request: HttpRequest, run: ActionRun) -> list[str]:
+    """Return the errors and filters that select the run's jobs, unless they were selected by ID."""
+    if run.ids is not None:
+        return []
+    if run.groups:
+        return list(selection.describe_groups(run))
+    filters = selection.describe_filters(model_admin.get_selection(request, run.query or ""))
+    return list(filters) or [_("No filter is set, so every job is selected.")]
 
 
 def _warn_about_keys(counts: scope.StateCounts) -> str:
@@ -331,7 +310,7 @@ def _preview_rows(request: HttpRequest, ids: Sequence[int]) -> Iterator[tuple[in
         yield job.pk, sanitize(str(job)), state_badge(job.display_state), message.line if message else ""
 
 
-def _parse_ids(texts: Sequence[str]) -> list[int]:
+def parse_ids(texts: Sequence[str]) -> list[int]:
     if not all(text.isascii() and text.isdigit() and len(text) < 20 and int(text) < 2**63 for text in texts):
         raise BadRequest("Job IDs must be non-negative integers below 2**63.")
     return [int(text) for text in texts]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -18,14 +18,16 @@ from rangefilter.filters import DateTimeRangeFilter
 
 from django_belay import conf
 from django_belay.admin.base import has_perm
-from django_belay.admin.error_display import describe_exception
-from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.boundary import pages
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import parse_digits
 from django_belay.contract.state import INCOMPLETE, to_stored_state
-from django_belay.failures import error_condition
 from django_belay.models import Cron, JobState, retrying_condition
+from django_belay.queries.retrying import error_condition
 from django_belay.registry import registry
+
+if TYPE_CHECKING:
+    from django_belay.admin.job_query import JobListQuerySet
 
 Choice = tuple[str, "str | Promise"]
 
@@ -195,7 +197,7 @@ class FailureFilter(ChoiceFilter):
 
     def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         exception, _at, location = self.value.partition("@")
-        return [(self.value, f"{describe_exception(exception)} {location}")]
+        return [(self.value, f"{pages.error_display.describe_exception(exception)} {location}")]
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if not has_perm(request, "view_job_payload"):

@@ -6,25 +6,22 @@ import re
 from collections.abc import Sequence
 from copy import copy
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from django.contrib import admin, messages
-from django.contrib.admin.views.main import ERROR_FLAG, PAGE_VAR, SEARCH_VAR, ChangeList
+from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
 from django.db.models import Case, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual
-from django.http import HttpRequest, HttpResponse, QueryDict
+from django.http import HttpRequest, QueryDict
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
-from django.utils.text import capfirst
-from django.utils.translation import gettext, pgettext_lazy
-from django.utils.translation import gettext_lazy as _
+from django.utils.translation import gettext
 
 from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay._api.timezones import to_utc
-from django_belay.admin.base import BelayModelAdmin, has_perm
+from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import format_cost, format_tokens, job_badge, time_tag, tone_badge
 from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
@@ -40,8 +37,10 @@ from django_belay.queries.search import ERROR_KEYS
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 
-from .filters import FILTERS
 from .search import search
+
+if TYPE_CHECKING:
+    from django_belay.admin.job import JobAdmin
 
 #: Counting stops at this number of jobs.
 MAX_COUNTED: Final = 1_000
@@ -54,11 +53,6 @@ LIST_FIELDS: Final = (
     "finished_at", "lease_until", "cancel_requested", "workflow_id", "wf_name", "parent_id", "cron_name",
     "spent_usd_micros", "spent_tokens",
 )  # fmt: skip
-#: Lookups that raise an error for invalid values instead of matching nothing.
-_UNSAFE_LOOKUPS: Final = re.compile(
-    r"^wf_(deps|ignore)|^result(?!__isnull$)|^parent__(?!exact$)|__-?\d{10}"
-    r"|__(in|range|i?regex|(iso_)?year|has_(any_)?keys)(__(?!gte_|lte_)|$)"
-)
 
 
 class FilterOnlyChangeList(ChangeList):
@@ -147,131 +141,73 @@ class JobChangeList(FilterOnlyChangeList):
         return self.get_query_string({PAGE_VAR: f"{direction}-{job_id}"})
 
 
-class JobListAdmin(BelayModelAdmin):
-    """The part of ``JobAdmin`` that provides the changelist."""
+def get_search_results(request: HttpRequest, queryset: Any, search_term: str) -> tuple[QuerySet[Any], bool]:
+    return search(queryset, search_term, with_payloads=has_perm(request, "view_job_payload")), False
 
-    # Subclasses and stylesheets of existing projects may refer to these column names.
-    list_display = ("number", "standing", "what", "tries", "time")
-    list_display_links = ("number",)
-    list_filter = FILTERS
-    list_select_related = ()
-    sortable_by = ()
-    empty_value_display = ""
-    ordering = ("-id",)
-    search_fields = ("id",)
-    search_help_text = _(
-        "Search by job ID, unique key, workflow ID, kind, error or argument. Use name=value to match a value "
-        "in the input or metadata exactly."
+
+def get_selection(model_admin: JobAdmin, request: HttpRequest, query: str) -> FilterOnlyChangeList:
+    """Return a changelist whose ``queryset`` holds all jobs that match a query string, on any page.
+
+    Raises:
+        IncorrectLookupParameters: A filter is invalid.
+        DisallowedModelAdminLookup: A lookup is not allowed.
+    """
+    request = copy(request)
+    request.GET = QueryDict(query.removeprefix("?"))
+    return FilterOnlyChangeList(
+        request, model_admin.model, model_admin.get_list_display(request), (), model_admin.get_list_filter(request), None,
+        model_admin.get_search_fields(request), False, model_admin.list_per_page, 0, (), model_admin, (), None,
+    )  # fmt: skip
+
+
+def load_rows(request: HttpRequest, ids: Sequence[int]) -> list[Job]:
+    """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
+    jobs = with_display_state(Job.objects.filter(pk__in=ids).only(*LIST_FIELDS))
+    jobs = jobs.annotate(
+        has_continued=Q(result=CONTINUED),
+        is_continuation=Q(meta__has_key=FIRST_KEY),
     )
-    change_list_template = "django_belay/admin/job_list.html"
-
-    def get_queryset(self, request: HttpRequest) -> JobListQuerySet:
-        queryset: JobListQuerySet = JobListQuerySet.all_jobs().order_by("-pk")
-        return queryset
-
-    def get_search_results(
-        self, request: HttpRequest, queryset: Any, search_term: str
-    ) -> tuple[QuerySet[Any], bool]:
-        return search(queryset, search_term, with_payloads=has_perm(request, "view_job_payload")), False
-
-    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """Reject lookups that could cause a database error or reveal payloads without permission.
-
-        Django allows filtering on any field in the URL, which would let a user guess a payload bit by bit.
-        """
-        if "\0" in value or _UNSAFE_LOOKUPS.search(lookup):
-            return False
-        column, _within, rest = lookup.partition("__")
-        is_payload = column in ("input", "meta", "result") or (
-            column == "errors" and rest not in ("", "exact")
-        )
-        if is_payload and not has_perm(request, "view_job_payload"):
-            return False
-        return super().lookup_allowed(lookup, value, request)
-
-    def get_selection(self, request: HttpRequest, query: str) -> FilterOnlyChangeList:
-        """Return a changelist whose ``queryset`` holds all jobs that match a query string, on any page.
-
-        Raises:
-            IncorrectLookupParameters: A filter is invalid.
-            DisallowedModelAdminLookup: A lookup is not allowed.
-        """
-        request = copy(request)
-        request.GET = QueryDict(query.removeprefix("?"))
-        return FilterOnlyChangeList(
-            request, self.model, self.get_list_display(request), (), self.get_list_filter(request), None,
-            self.get_search_fields(request), False, self.list_per_page, 0, (), self, (), None,
-        )  # fmt: skip
-
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[JobChangeList]:
-        return JobChangeList
-
-    def changelist_view(
-        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
-    ) -> HttpResponse:
-        if ERROR_FLAG in request.GET:
-            warning = gettext("The filters are invalid. Showing all jobs.")
-            self.message_user(request, warning, messages.WARNING, fail_silently=True)
-        if request.method == "GET" and request.GET.get("q") and not has_perm(request, "view_job_payload"):
-            note = gettext(
-                "Inputs and errors were not searched, because you don’t have permission to view them."
-            )
-            self.message_user(request, note, messages.INFO, fail_silently=True)
-        title = capfirst(self.opts.verbose_name_plural)
-        return super().changelist_view(request, {"title": title, **(extra_context or {})})
-
-    def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
-        """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
-        jobs = with_display_state(Job.objects.filter(pk__in=ids).only(*LIST_FIELDS))
+    jobs = jobs.annotate(dismissed=Case(When(state="failed", then=LastError("errors", part="dismissed"))))
+    if has_perm(request, "view_job_payload"):
+        is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
+        jobs = jobs.annotate(small_input=Case(When(is_small, then=F("input"))))
         jobs = jobs.annotate(
-            has_continued=Q(result=CONTINUED),
-            is_continuation=Q(meta__has_key=FIRST_KEY),
+            **{f"last_{name}": LastError(current_errors(), part=name) for name in ERROR_KEYS}
         )
-        jobs = jobs.annotate(dismissed=Case(When(state="failed", then=LastError("errors", part="dismissed"))))
-        if has_perm(request, "view_job_payload"):
-            is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
-            jobs = jobs.annotate(small_input=Case(When(is_small, then=F("input"))))
-            jobs = jobs.annotate(
-                **{f"last_{name}": LastError(current_errors(), part=name) for name in ERROR_KEYS}
-            )
-        by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
-        return [by_id[job_id] for job_id in ids if job_id in by_id]
+    by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
+    return [by_id[job_id] for job_id in ids if job_id in by_id]
 
-    @admin.display(description=_("job"))
-    def number(self, job: Job) -> str:
-        return str(job.pk)
 
-    @admin.display(description=_("state"))
-    def standing(self, job: Job) -> SafeString:
-        if getattr(job, "dismissed", None):
-            return tone_badge("still", gettext("dismissed"))
-        return job_badge(job)
+def render_state(job: Job) -> SafeString:
+    if getattr(job, "dismissed", None):
+        return tone_badge("still", gettext("dismissed"))
+    return job_badge(job)
 
-    @admin.display(description=_("kind and queue"))
-    def what(self, job: Job) -> SafeString:
-        """Display the job's kind, queue, origin (workflow, parent or schedule), arguments and last error."""
-        queue, origin = sanitize(job.queue), _origin(job)
-        return format_html(
-            '<span class="belay-clip"><bdi title="{kind}">{kind}</bdi> {arguments}</span> '
-            '<span class="belay-clip"><span class="quiet">{source}</span> {error}</span>',
-            kind=sanitize(job.kind),
-            arguments=_arguments(job),
-            source=format_html("{} · {}", queue, origin) if origin else queue,
-            error=_last_error(job),
-        )
 
-    @admin.display(description=pgettext_lazy("of a job", "attempt"))
-    def tries(self, job: Job) -> SafeString:
-        """Display the job's attempt count and cost."""
-        cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
-        return _two_lines(format_attempts(job.kind, job.attempt, job.max_attempts), cost)
+def render_kind(job: Job) -> SafeString:
+    """Display the job's kind, queue, origin (workflow, parent or schedule), arguments and last error."""
+    queue, origin = sanitize(job.queue), _origin(job)
+    return format_html(
+        '<span class="belay-clip"><bdi title="{kind}">{kind}</bdi> {arguments}</span> '
+        '<span class="belay-clip"><span class="quiet">{source}</span> {error}</span>',
+        kind=sanitize(job.kind),
+        arguments=_arguments(job),
+        source=format_html("{} · {}", queue, origin) if origin else queue,
+        error=_last_error(job),
+    )
 
-    @admin.display(description=pgettext_lazy("of a job", "time"))
-    def time(self, job: Job) -> SafeString:
-        """Display when the job is due, when it started, or when it finished and how long it took."""
-        now = conf.clock().now()
-        text, timestamp, note = _describe_time(job, now)
-        return _two_lines(time_tag(text, timestamp), note)
+
+def render_attempts(job: Job) -> SafeString:
+    """Display the job's attempt count and cost."""
+    cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
+    return _two_lines(format_attempts(job.kind, job.attempt, job.max_attempts), cost)
+
+
+def render_time(job: Job) -> SafeString:
+    """Display when the job is due, when it started, or when it finished and how long it took."""
+    now = conf.clock().now()
+    text, timestamp, note = _describe_time(job, now)
+    return _two_lines(time_tag(text, timestamp), note)
 
 
 def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:

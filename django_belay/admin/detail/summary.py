@@ -13,6 +13,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
@@ -22,7 +23,6 @@ from django_belay.admin.formatting import (
     state_badge,
 )
 from django_belay.admin.payload import sanitize
-from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import INCOMPLETE
 from django_belay.explanation.facts import ChildSummary, JobFacts

@@ -20,10 +20,10 @@ from django.utils.translation import gettext_noop, ngettext
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay._api.timezones import to_utc
+from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens
 from django_belay.admin.payload import Payload, build_payload, format_name, sanitize
-from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
 from django_belay.contract.settlement import DOOMED
 from django_belay.explanation.errors import get_errors

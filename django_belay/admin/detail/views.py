@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, SuspiciousOperation
@@ -13,22 +12,19 @@ from django.db.models import BinaryField, Case, Exists, F, Q, When
 from django.db.models.functions import Length
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
 from django_belay import conf
-from django_belay._api import legacy
 from django_belay._api.formatting import format_number
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import has_perm
-from django_belay.admin.changelist.views import JobListAdmin
+from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import get_cause
 from django_belay.admin.formatting import HTML, job_badge
-from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, get_arguments, sanitize
-from django_belay.admin.urls import JobUrls, parse_digits
+from django_belay.admin.urls import parse_digits
 from django_belay.contract.names import job_scope
 from django_belay.db import describe_absent_owner
 from django_belay.exceptions import BelayError, Unavailable
@@ -61,144 +57,122 @@ from .queries import HistoryPage, load_payload_text, read_history_page, signal_k
 from .summary import get_columns, get_summary
 from .timeline import Timeline, build_row_payload
 
+if TYPE_CHECKING:
+    from django_belay.admin.job import JobAdmin
+
 #: Larger results are linked instead of being loaded with the page.
 MAX_RESULT_BYTES: Final = 65_536
 #: Refresh interval for the page of an unfinished job.
 REFRESH_S: Final = 3
 
 
-class JobDetailAdmin(JobListAdmin):
-    """The part of ``JobAdmin`` that provides the detail page. Payloads require ``view_job_payload``."""
+def change_view(
+    model_admin: JobAdmin,
+    request: HttpRequest,
+    object_id: str,
+    form_url: str = "",
+    extra_context: dict[str, Any] | None = None,
+) -> HttpResponse:
+    """Display the read-only detail page."""
+    if request.method not in ("GET", "HEAD"):
+        raise PermissionDenied
+    model_admin.require_view_permission(request)
+    job_id = parse_digits(unquote(object_id), max_digits=19)
+    job = None if job_id is None else _load_job(job_id, has_perm(request, "view_job_payload"))
+    if job is None:
+        if reason := describe_absent_owner():  # The job may be missing only from the index.
+            raise Unavailable(reason)
+        return redirect_for_missing_object(model_admin, request, object_id)
+    return model_admin.render_page(
+        request,
+        "job_page",
+        f"{sanitize(job.kind)} {job.pk}",
+        kind=sanitize(job.kind),
+        **_context(request, job),
+        preserved_filters=model_admin.get_preserved_filters(request),
+        adjacent=_filtered_jobs(model_admin, request).adjacent_ids(job.pk),
+        **(extra_context or {}),
+    )
 
-    def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view
-        return [
-            path("<int:job_id>/progress/", view(self.progress_view), name="belay_job_progress"),
-            path("<int:job_id>/value/", view(self.value_view), name="belay_job_value"),
-            *super().get_urls(),
-        ]
 
-    def change_view(
-        self,
-        request: HttpRequest,
-        object_id: str,
-        form_url: str = "",
-        extra_context: dict[str, Any] | None = None,
-    ) -> HttpResponse:
-        """Display the read-only detail page."""
-        if request.method not in ("GET", "HEAD"):
-            raise PermissionDenied
-        self.require_view_permission(request)
-        job_id = parse_digits(unquote(object_id), max_digits=19)
-        job = None if job_id is None else _load_job(job_id, has_perm(request, "view_job_payload"))
-        if job is None:
-            if reason := describe_absent_owner():  # The job may be missing only from the index.
-                raise Unavailable(reason)
-            return redirect_for_missing_object(self, request, object_id)
-        return self.render_page(
-            request,
-            "job_page",
-            f"{sanitize(job.kind)} {job.pk}",
-            kind=sanitize(job.kind),
-            **self._context(request, job),
-            preserved_filters=self.get_preserved_filters(request),
-            adjacent=self._filtered_jobs(request).adjacent_ids(job.pk),
-            **(extra_context or {}),
-        )
+def progress_view(model_admin: JobAdmin, request: HttpRequest, job_id: int) -> HttpResponse:
+    """Return the fragment of the detail page that follow.js refreshes."""
+    model_admin.require_view_permission(request)
+    job = _load_job(job_id, has_perm(request, "view_job_payload"))
+    if job is None:
+        raise Http404
+    return TemplateResponse(request, "django_belay/admin/job_page_body.html", _context(request, job))
 
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Hide the cancel reasons that earlier versions logged, unless the user may view payloads."""
-        response = super().history_view(request, object_id, extra_context)
-        if isinstance(response, TemplateResponse) and not has_perm(request, "view_job_payload"):
-            for entry in (response.context_data or {})["action_list"]:
-                entry.change_message = legacy.remove_reason(entry.change_message)
-        return response
 
-    def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
-        """Limit the history view to entries since the job was inserted, to avoid scanning the whole log."""
-        if queryset.model is LogEntry:
-            assert request.resolver_match is not None
-            job = Job.objects.only("inserted_at").get(pk=request.resolver_match.kwargs["object_id"])
-            queryset = entries_since(queryset, job.inserted_at)
-        return super().get_paginator(request, queryset, *args, **kwargs)
+def value_view(model_admin: JobAdmin, request: HttpRequest, job_id: int) -> HttpResponse:
+    """Return a single payload in full as plain text."""
+    model_admin.require_view_permission(request)
+    if not has_perm(request, "view_job_payload"):
+        raise PermissionDenied
+    text = load_payload_text(job_id, request.GET.get("of", ""), request.GET.get("name", ""))
+    if text is None:
+        raise Http404
+    # Browsers must never render the payload as HTML, even without SecurityMiddleware.
+    headers = {"X-Content-Type-Options": "nosniff"}
+    return HttpResponse(text, content_type="text/plain; charset=utf-8", headers=headers)
 
-    def progress_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """Return the fragment of the detail page that follow.js refreshes."""
-        self.require_view_permission(request)
-        job = _load_job(job_id, has_perm(request, "view_job_payload"))
-        if job is None:
-            raise Http404
-        return TemplateResponse(request, "django_belay/admin/job_page_body.html", self._context(request, job))
 
-    def value_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """Return a single payload in full as plain text."""
-        self.require_view_permission(request)
-        if not has_perm(request, "view_job_payload"):
-            raise PermissionDenied
-        text = load_payload_text(job_id, request.GET.get("of", ""), request.GET.get("name", ""))
-        if text is None:
-            raise Http404
-        # Browsers must never render the payload as HTML, even without SecurityMiddleware.
-        headers = {"X-Content-Type-Options": "nosniff"}
-        return HttpResponse(text, content_type="text/plain; charset=utf-8", headers=headers)
+def _filtered_jobs(model_admin: JobAdmin, request: HttpRequest) -> JobListQuerySet:
+    """Return the jobs that match the preserved changelist filters."""
+    try:
+        return model_admin.get_selection(request, request.GET.get("_changelist_filters", "")).queryset
+    except (IncorrectLookupParameters, SuspiciousOperation):  # The URL was edited by hand.
+        return model_admin.get_queryset(request)
 
-    def _filtered_jobs(self, request: HttpRequest) -> JobListQuerySet:
-        """Return the jobs that match the preserved changelist filters."""
-        try:
-            return self.get_selection(request, request.GET.get("_changelist_filters", "")).queryset
-        except (IncorrectLookupParameters, SuspiciousOperation):  # The URL was edited by hand.
-            return self.get_queryset(request)
 
-    def _context(self, request: HttpRequest, job: Any) -> dict[str, Any]:
-        with_payloads = has_perm(request, "view_job_payload")
-        viewable = frozenset(
-            model for model in ("job", "queue", "cron") if has_perm(request, f"view_{model}")
-        )
-        urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
-        numbers = {
-            name: parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events", "p")
-        }
-        query = {name: value for name, value in {**numbers, "row": request.GET.get("row")}.items() if value}
-        back, before = numbers["back"] or 0, numbers["events"]
-        facts = JobFacts(job=job, now=conf.clock().now(), with_payloads=with_payloads)
-        history = read_history_page(facts, back=back, events_before=before)
-        timeline = Timeline(facts=facts, history=history, urls=urls, query=query)
-        entries, pages = timeline.build()
-        links, latest_id = _link_continuations(job, urls)
-        status = StatusSummary(facts, HTML)
-        leading, other = JobButtons(
-            request=request, facts=facts, advice=status.advice, history=history, latest_id=latest_id
-        ).build()
-        error = facts.step_error or get_last_error(job)
-        cause = get_cause(error, with_payloads=with_payloads) if error else None
-        progress, published = _published(job, history, urls) if with_payloads else (None, None)
-        return {
-            "job": job,
-            "badge": job_badge(job),
-            "state_label": get_label(job.display_state),
-            "status": status.get_messages(),
-            "dependencies": [
-                urls.job_link(member, member.wf_name or member.kind) for member in facts.pending_dependencies
-            ],
-            "cause": cause,
-            "last_error": cause and cause.message,  # For templates that override the page.
-            "progress": progress,
-            "divergences": [one._replace(text=sanitize(one.text)) for one in decode_reports(job.divergences)],
-            "leading_buttons": leading,
-            "is_choice": status.advice.is_choice,
-            "other_buttons": other,
-            "can_fork": ACTIONS["fork"].is_allowed(request) and has_effect(facts, "fork"),
-            "summary": get_summary(facts, history, urls) + links,
-            "with_payloads": with_payloads,
-            "payloads": _payloads(job, published, urls) if with_payloads else (),
-            "log": build_log(job) if with_payloads else None,
-            "unread": timeline.build_unread(),
-            "entries": entries,
-            "pages": pages,
-            "columns": list(get_columns(job)),
-            "follow_url": "" if back or job.is_finished else urls.job(job.pk, "job_progress", **query),
-            "follow_s": REFRESH_S,
-        }
+def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
+    with_payloads = has_perm(request, "view_job_payload")
+    viewable = frozenset(model for model in ("job", "queue", "cron") if has_perm(request, f"view_{model}"))
+    urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
+    numbers = {
+        name: parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events", "p")
+    }
+    query = {name: value for name, value in {**numbers, "row": request.GET.get("row")}.items() if value}
+    back, before = numbers["back"] or 0, numbers["events"]
+    facts = JobFacts(job=job, now=conf.clock().now(), with_payloads=with_payloads)
+    history = read_history_page(facts, back=back, events_before=before)
+    timeline = Timeline(facts=facts, history=history, urls=urls, query=query)
+    entries, pages = timeline.build()
+    links, latest_id = _link_continuations(job, urls)
+    status = StatusSummary(facts, HTML)
+    leading, other = JobButtons(
+        request=request, facts=facts, advice=status.advice, history=history, latest_id=latest_id
+    ).build()
+    error = facts.step_error or get_last_error(job)
+    cause = get_cause(error, with_payloads=with_payloads) if error else None
+    progress, published = _published(job, history, urls) if with_payloads else (None, None)
+    return {
+        "job": job,
+        "badge": job_badge(job),
+        "state_label": get_label(job.display_state),
+        "status": status.get_messages(),
+        "dependencies": [
+            urls.job_link(member, member.wf_name or member.kind) for member in facts.pending_dependencies
+        ],
+        "cause": cause,
+        "last_error": cause and cause.message,  # For templates that override the page.
+        "progress": progress,
+        "divergences": [one._replace(text=sanitize(one.text)) for one in decode_reports(job.divergences)],
+        "leading_buttons": leading,
+        "is_choice": status.advice.is_choice,
+        "other_buttons": other,
+        "can_fork": ACTIONS["fork"].is_allowed(request) and has_effect(facts, "fork"),
+        "summary": get_summary(facts, history, urls) + links,
+        "with_payloads": with_payloads,
+        "payloads": _payloads(job, published, urls) if with_payloads else (),
+        "log": build_log(job) if with_payloads else None,
+        "unread": timeline.build_unread(),
+        "entries": entries,
+        "pages": pages,
+        "columns": list(get_columns(job)),
+        "follow_url": "" if back or job.is_finished else urls.job(job.pk, "job_progress", **query),
+        "follow_s": REFRESH_S,
+    }
 
 
 def _link_continuations(job: Any, urls: JobUrls) -> tuple[list[tuple[str, str]], int | None]:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse
-from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
@@ -15,7 +14,6 @@ from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import format_number
 from django_belay.admin.actions.definitions import ACTIONS
-from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.summary import format_state_counts
 from django_belay.admin.formatting import format_cost, job_badge
 from django_belay.admin.payload import sanitize
@@ -30,6 +28,9 @@ from django_belay.models import Job
 
 from .members import JobGraph, condense, read_tree, read_workflow
 from .svg import Diagram, draw
+
+if TYPE_CHECKING:
+    from django_belay.admin.job import JobAdmin
 
 #: Graphs with more nodes are condensed, unless the user chooses to show all jobs.
 CONDENSE_ABOVE: Final = 60
@@ -49,95 +50,93 @@ REFRESH_LARGE_S: Final = 30
 DependencyNames = dict[str, list[str]]
 
 
-class JobGraphAdmin(BelayModelAdmin):
-    """The part of ``JobAdmin`` that displays workflows and job trees as a diagram and a table."""
+def workflow_view(model_admin: JobAdmin, request: HttpRequest) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    workflow_id = request.GET.get("id", "")
+    graph = read_workflow(workflow_id) if workflow_id and "\0" not in workflow_id else None
+    if graph is None or not graph.total:
+        raise Http404(_("Workflow not found."))
+    title = _("Workflow %(id)s") % {"id": sanitize(workflow_id)}
+    return _render_graph(model_admin, request, graph, title, is_tree=False)
 
-    def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view
-        return [
-            path("workflow/", view(self.workflow_view), name="belay_job_workflow"),
-            path("<int:job_id>/tree/", view(self.tree_view), name="belay_job_tree"),
-            *super().get_urls(),
-        ]
 
-    def workflow_view(self, request: HttpRequest) -> HttpResponse:
-        self.require_view_permission(request)
-        workflow_id = request.GET.get("id", "")
-        graph = read_workflow(workflow_id) if workflow_id and "\0" not in workflow_id else None
-        if graph is None or not graph.total:
-            raise Http404(_("Workflow not found."))
-        title = _("Workflow %(id)s") % {"id": sanitize(workflow_id)}
-        return self._render_graph(request, graph, title, is_tree=False)
+def tree_view(model_admin: JobAdmin, request: HttpRequest, job_id: int) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    job = with_display_state(Job.objects.filter(pk=job_id)).first() if job_id < 2**63 else None
+    if job is None:
+        raise Http404(_("Job not found."))
+    title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
+    return _render_graph(model_admin, request, read_tree(job), title, is_tree=True)
 
-    def tree_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        self.require_view_permission(request)
-        job = with_display_state(Job.objects.filter(pk=job_id)).first() if job_id < 2**63 else None
-        if job is None:
-            raise Http404(_("Job not found."))
-        title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
-        return self._render_graph(request, read_tree(job), title, is_tree=True)
 
-    def _render_graph(
-        self, request: HttpRequest, graph: JobGraph, title: str, *, is_tree: bool
-    ) -> HttpResponse:
-        now = conf.clock().now()
-        visible = graph if "each" in request.GET else condense(graph, limit=CONDENSE_ABOVE)
-        # A diagram of a partially loaded graph would be misleading.
-        diagram = None if graph.is_truncated else draw(visible, now)
-        jobs = [job for node in graph.nodes for job in node.jobs]
-        jobs.sort(key=lambda job: (get_urgency(job.state), job.pk))
-        dependencies = _dependency_names(graph)
-        if diagram is None:
-            rows = [self._row(job, dependencies, now, is_tree) for job in jobs[:MAX_ROWS]]
-        else:
-            rows = list(self._rows_by_box(visible, diagram, dependencies, now, is_tree))
-        failed = [job for job in jobs if job.state == "failed"]
-        hidden = len(jobs) - sum(len(node.jobs) for node in visible.nodes)
-        refresh_s = REFRESH_LARGE_S if len(visible.nodes) > CONDENSE_ABOVE else REFRESH_S
-        return self.render_page(
-            request,
-            "graph_page",
-            title,
-            state_counts=format_state_counts(graph.counts),
-            buttons=() if is_tree else list(_workflow_buttons(request, graph)),
-            failed=[_job_link(job, is_tree) for job in failed[:MAX_FAILED]],
-            failed_more=_format_overflow(graph.counts.get("failed", 0), MAX_FAILED),
-            missing=[sanitize(node.name) for node in graph.nodes if not node.jobs],
-            diagram=diagram,
-            is_tree=is_tree,
-            shown=format_number(len(rows)),
-            total=format_number(graph.total),
-            hidden=format_number(hidden) if hidden and diagram else "",
-            has_groups=diagram is not None and any(box.is_stack for box in diagram.boxes),
-            show_all_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
-            rows=rows,
-            follow_s=None if all(job.is_finished for job in jobs) else refresh_s,
-        )
+def _render_graph(
+    model_admin: JobAdmin, request: HttpRequest, graph: JobGraph, title: str, *, is_tree: bool
+) -> HttpResponse:
+    now = conf.clock().now()
+    visible = graph if "each" in request.GET else condense(graph, limit=CONDENSE_ABOVE)
+    # A diagram of a partially loaded graph would be misleading.
+    diagram = None if graph.is_truncated else draw(visible, now)
+    jobs = [job for node in graph.nodes for job in node.jobs]
+    jobs.sort(key=lambda job: (get_urgency(job.state), job.pk))
+    dependencies = _dependency_names(graph)
+    if diagram is None:
+        rows = [_row(job, dependencies, now, is_tree) for job in jobs[:MAX_ROWS]]
+    else:
+        rows = list(_rows_by_box(model_admin, visible, diagram, dependencies, now, is_tree))
+    failed = [job for job in jobs if job.state == "failed"]
+    hidden = len(jobs) - sum(len(node.jobs) for node in visible.nodes)
+    refresh_s = REFRESH_LARGE_S if len(visible.nodes) > CONDENSE_ABOVE else REFRESH_S
+    return model_admin.render_page(
+        request,
+        "graph_page",
+        title,
+        state_counts=format_state_counts(graph.counts),
+        buttons=() if is_tree else list(_workflow_buttons(request, graph)),
+        failed=[_job_link(job, is_tree) for job in failed[:MAX_FAILED]],
+        failed_more=_format_overflow(graph.counts.get("failed", 0), MAX_FAILED),
+        missing=[sanitize(node.name) for node in graph.nodes if not node.jobs],
+        diagram=diagram,
+        is_tree=is_tree,
+        shown=format_number(len(rows)),
+        total=format_number(graph.total),
+        hidden=format_number(hidden) if hidden and diagram else "",
+        has_groups=diagram is not None and any(box.is_stack for box in diagram.boxes),
+        show_all_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
+        rows=rows,
+        follow_s=None if all(job.is_finished for job in jobs) else refresh_s,
+    )
 
-    def _rows_by_box(
-        self, visible: JobGraph, diagram: Diagram, dependencies: DependencyNames, now: datetime, is_tree: bool
-    ) -> Iterator[dict[str, Any]]:
-        """Yield table rows in diagram order, limiting the rows for each group of similar jobs."""
-        nodes = {node.key: node for node in visible.nodes}
-        for box in diagram.boxes:
-            similar = nodes[box.key].jobs
-            yield from (self._row(job, dependencies, now, is_tree) for job in similar[:MAX_GROUP_ROWS])
-            if more := _format_overflow(len(similar), MAX_GROUP_ROWS):
-                yield {"similar": more}
 
-    def _row(self, job: Job, dependencies: DependencyNames, now: datetime, is_tree: bool) -> dict[str, Any]:
-        names = dependencies.get(str(job.pk), [])
-        return {
-            "id": job.pk,
-            "job": _job_link(job, is_tree),
-            "state": job_badge(job),
-            "kind": sanitize(job.kind),
-            "dependencies": names[:MAX_DEPENDENCIES],
-            "more": _format_overflow(len(names), MAX_DEPENDENCIES),
-            "attempts": format_attempts(job.kind, job.attempt, job.max_attempts),
-            "duration": format_elapsed(job, now),
-            "cost": format_cost(job.spent_usd_micros),
-        }
+def _rows_by_box(
+    model_admin: JobAdmin,
+    visible: JobGraph,
+    diagram: Diagram,
+    dependencies: DependencyNames,
+    now: datetime,
+    is_tree: bool,
+) -> Iterator[dict[str, Any]]:
+    """Yield table rows in diagram order, limiting the rows for each group of similar jobs."""
+    nodes = {node.key: node for node in visible.nodes}
+    for box in diagram.boxes:
+        similar = nodes[box.key].jobs
+        yield from (_row(job, dependencies, now, is_tree) for job in similar[:MAX_GROUP_ROWS])
+        if more := _format_overflow(len(similar), MAX_GROUP_ROWS):
+            yield {"similar": more}
+
+
+def _row(job: Job, dependencies: DependencyNames, now: datetime, is_tree: bool) -> dict[str, Any]:
+    names = dependencies.get(str(job.pk), [])
+    return {
+        "id": job.pk,
+        "job": _job_link(job, is_tree),
+        "state": job_badge(job),
+        "kind": sanitize(job.kind),
+        "dependencies": names[:MAX_DEPENDENCIES],
+        "more": _format_overflow(len(names), MAX_DEPENDENCIES),
+        "attempts": format_attempts(job.kind, job.attempt, job.max_attempts),
+        "duration": format_elapsed(job, now),
+        "cost": format_cost(job.spent_usd_micros),
+    }
 
 
 def _workflow_buttons(request: HttpRequest, graph: JobGraph) -> Iterator[dict[str, str]]:

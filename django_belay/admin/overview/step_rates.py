@@ -20,7 +20,7 @@ from django_belay.explanation.times import format_relative
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.step_rates import RateUsage
 
-RATE_ACTIONS: Final = (
+RATE_ACTIONS: Final[Sequence[ObjectAction]] = (
     ObjectAction(
         name="lift",
         label=gettext_lazy("Lift pause"),

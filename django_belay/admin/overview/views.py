@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from django.db import transaction
 from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
 from django.middleware.csrf import get_token
 from django.template.defaultfilters import filesizeformat
 from django.template.loader import render_to_string
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
-from django.utils.decorators import method_decorator
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import format_duration, format_number, format_seconds
-from django_belay.admin.base import PageAdmin, has_perm
+from django_belay.admin.base import has_perm
 from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
     format_cost,
@@ -34,13 +31,12 @@ from django_belay.admin.formatting import (
     time_tag,
     tone_badge,
 )
-from django_belay.admin.object_actions import ObjectActionAdmin
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.explanation.states import with_display_state
 from django_belay.explanation.times import format_relative
-from django_belay.models import Job, Overview
+from django_belay.models import Job
 from django_belay.problems.base import Link, Problem
 from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
@@ -54,7 +50,10 @@ from django_belay.queries.recent import (
 from django_belay.schedules import Schedule
 
 from .queues import LEVEL_TONES, QueueTable
-from .step_rates import RATE_ACTIONS, get_rate_rows
+from .step_rates import get_rate_rows
+
+if TYPE_CHECKING:
+    from django_belay.admin.single_pages import OverviewAdmin
 
 HOUR: Final = timedelta(hours=1)
 #: Maximum number of schedules in the overview. The schedule list shows all of them.
@@ -67,65 +66,52 @@ VISIBLE_QUEUES: Final = 50
 Context = dict[str, Any]
 
 
-class OverviewAdmin(PageAdmin, ObjectActionAdmin):
-    """Admin for the overview page, which refreshes automatically if JavaScript is enabled."""
+def overview_view(model_admin: OverviewAdmin, request: HttpRequest) -> HttpResponse:
+    return model_admin.render_page(request, "overview", _("Overview"), **_context(model_admin, request))
 
-    object_actions: ClassVar = RATE_ACTIONS
 
-    def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.overview_view)
-        return [
-            path("", view, name="belay_overview"),
-            path("", view, name="belay_overview_changelist"),  # The admin index links to this name.
-            path("part/", self.admin_site.admin_view(self.fragment_view), name="belay_overview_part"),
-            self.get_action_url(),
-        ]
+def fragment_view(model_admin: OverviewAdmin, request: HttpRequest) -> HttpResponse:
+    """Return the fragment of the page that follow.js refreshes."""
+    context = {
+        **_context(model_admin, request),
+        "is_fragment": True,
+        "navigation": model_admin.get_navigation(request),
+    }
+    return TemplateResponse(request, "django_belay/admin/overview_part.html", context)
 
-    def change_url(self, name: str) -> str:
-        return page_url("overview")
 
-    def get_logged_object(self, name: str) -> Overview:
-        return Overview(pk=name, kind="Rate limit")
+def _render_buttons(
+    model_admin: OverviewAdmin, request: HttpRequest, name: str, action_names: Sequence[str]
+) -> str:
+    buttons = model_admin.get_action_buttons(request, name, action_names)
+    context = {"action_buttons": buttons, "csrf_token": get_token(request)} if buttons else {}
+    return render_to_string("django_belay/admin/offers.html", context)
 
-    @method_decorator(transaction.non_atomic_requests)  # The page must render even after a storage error.
-    def overview_view(self, request: HttpRequest) -> HttpResponse:
-        return self.render_page(request, "overview", _("Overview"), **self._context(request))
 
-    @method_decorator(transaction.non_atomic_requests)
-    def fragment_view(self, request: HttpRequest) -> HttpResponse:
-        """Return the fragment of the page that follow.js refreshes."""
-        context = {**self._context(request), "is_fragment": True, "navigation": self.get_navigation(request)}
-        return TemplateResponse(request, "django_belay/admin/overview_part.html", context)
-
-    def _render_buttons(self, request: HttpRequest, name: str, action_names: Sequence[str]) -> str:
-        buttons = self.get_action_buttons(request, name, action_names)
-        context = {"action_buttons": buttons, "csrf_token": get_token(request)} if buttons else {}
-        return render_to_string("django_belay/admin/offers.html", context)
-
-    def _context(self, request: HttpRequest) -> dict[str, Any]:
-        self.require_view_permission(request)
-        metrics, problems = examine()
-        alerts = [_describe_problem(request, problem) for problem in problems]
-        if metrics is None:
-            return {"heading": _heading(problems), "alerts": alerts, "metrics": None}
-        outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
-        table = QueueTable(metrics, outcomes, problems, can_view_queues=has_perm(request, "view_queue"))
-        return {
-            "heading": _heading(problems),
-            "alerts": alerts[:VISIBLE_PROBLEMS],
-            "more_alerts": alerts[VISIBLE_PROBLEMS:],
-            "metrics": metrics,
-            "queues": table.get_rows(None if request.GET.get("queues") == "all" else VISIBLE_QUEUES),
-            "queue_count": len(table.queues),
-            "queue_numbers": table.numeric_columns,
-            "legend": _legend(outcomes) if outcomes.queues else "",
-            "rates": list(get_rate_rows(metrics, partial(self._render_buttons, request))),
-            "workers": list(_workers(metrics)),
-            "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
-            "schedules": list(_schedules(request, metrics)),
-            "spend": list(_spend(metrics)),
-            "storage": list(_storage(metrics)),
-        }
+def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]:
+    model_admin.require_view_permission(request)
+    metrics, problems = examine()
+    alerts = [_describe_problem(request, problem) for problem in problems]
+    if metrics is None:
+        return {"heading": _heading(problems), "alerts": alerts, "metrics": None}
+    outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
+    table = QueueTable(metrics, outcomes, problems, can_view_queues=has_perm(request, "view_queue"))
+    return {
+        "heading": _heading(problems),
+        "alerts": alerts[:VISIBLE_PROBLEMS],
+        "more_alerts": alerts[VISIBLE_PROBLEMS:],
+        "metrics": metrics,
+        "queues": table.get_rows(None if request.GET.get("queues") == "all" else VISIBLE_QUEUES),
+        "queue_count": len(table.queues),
+        "queue_numbers": table.numeric_columns,
+        "legend": _legend(outcomes) if outcomes.queues else "",
+        "rates": list(get_rate_rows(metrics, partial(_render_buttons, model_admin, request))),
+        "workers": list(_workers(metrics)),
+        "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
+        "schedules": list(_schedules(request, metrics)),
+        "spend": list(_spend(metrics)),
+        "storage": list(_storage(metrics)),
+    }
 
 
 def _describe_problem(request: HttpRequest, problem: Problem) -> Context:

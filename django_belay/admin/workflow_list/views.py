@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
@@ -14,7 +14,7 @@ from django.utils.translation import pgettext_lazy
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount
 from django_belay._api.timezones import to_utc
-from django_belay.admin.base import PageAdmin, has_perm
+from django_belay.admin.base import has_perm
 from django_belay.admin.formatting import HTML, state_badge, time_tag
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, link, page_url
@@ -23,9 +23,12 @@ from django_belay.explanation.headlines import Headline, read_headlines
 from django_belay.explanation.states import get_urgency
 from django_belay.explanation.times import format_relative
 from django_belay.fields import EARLIEST, LATEST
-from django_belay.models import Job, ReadOnlyModel
+from django_belay.models import Job
 
 from .query import FILTERS, ListedWorkflow, Position, read_page
+
+if TYPE_CHECKING:
+    from django_belay.admin.single_pages import WorkflowListAdmin
 
 _FILTER_LABELS: Final = {
     "": pgettext_lazy("workflows", "All"),
@@ -34,37 +37,28 @@ _FILTER_LABELS: Final = {
 }
 
 
-class WorkflowListAdmin(PageAdmin):
-    """A summary of the jobs that the site's job list shows to the user, by workflow."""
-
-    list_per_page = 25
-
-    def has_view_permission(self, request: HttpRequest, obj: ReadOnlyModel | None = None) -> bool:
-        site = self.admin_site
-        return site.is_registered(Job) and site.get_model_admin(Job).has_view_permission(request)
-
-    def page_view(self, request: HttpRequest) -> HttpResponse:
-        self.require_view_permission(request)
-        state, before, now = request.GET.get("state", ""), _parse_position(request), conf.clock().now()
-        if state not in FILTERS:
-            raise BadRequest("The state must be 'unfinished' or 'failed'.")
-        jobs = self.admin_site.get_model_admin(Job).get_queryset(request)
-        workflows, older = read_page(jobs, state=state, before=before, size=self.list_per_page)
-        awaited = [job_id for workflow in workflows for job_id in _get_awaited_ids(workflow)]
-        headlines = read_headlines(
-            awaited, using=jobs.db, now=now, style=HTML, with_payloads=has_perm(request, "view_job_payload")
-        )
-        return self.render_page(
-            request,
-            "workflow_list",
-            capfirst(str(self.opts.verbose_name_plural)),
-            rows=[_build_row(workflow, headlines, now) for workflow in workflows],
-            filters=[(label, _list_url(name), name == state) for name, label in _FILTER_LABELS.items()],
-            first_url=_list_url(state) if before != Position() else "",
-            next_url=_list_url(state, before=older.inserted_at.isoformat(), id=older.workflow_id)
-            if older
-            else "",
-        )
+def page_view(model_admin: WorkflowListAdmin, request: HttpRequest) -> HttpResponse:
+    model_admin.require_view_permission(request)
+    state, before, now = request.GET.get("state", ""), _parse_position(request), conf.clock().now()
+    if state not in FILTERS:
+        raise BadRequest("The state must be 'unfinished' or 'failed'.")
+    jobs = model_admin.admin_site.get_model_admin(Job).get_queryset(request)
+    workflows, older = read_page(jobs, state=state, before=before, size=model_admin.list_per_page)
+    awaited = [job_id for workflow in workflows for job_id in _get_awaited_ids(workflow)]
+    headlines = read_headlines(
+        awaited, using=jobs.db, now=now, style=HTML, with_payloads=has_perm(request, "view_job_payload")
+    )
+    return model_admin.render_page(
+        request,
+        "workflow_list",
+        capfirst(str(model_admin.opts.verbose_name_plural)),
+        rows=[_build_row(workflow, headlines, now) for workflow in workflows],
+        filters=[(label, _list_url(name), name == state) for name, label in _FILTER_LABELS.items()],
+        first_url=_list_url(state) if before != Position() else "",
+        next_url=_list_url(state, before=older.inserted_at.isoformat(), id=older.workflow_id)
+        if older
+        else "",
+    )
 
 
 def _list_url(state: str, **query: str) -> str:

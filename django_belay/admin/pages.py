@@ -1,0 +1,49 @@
+"""The modules that build the pages. The ``ModelAdmin`` classes reach them through ``boundary.py``."""
+
+from __future__ import annotations
+
+from . import (
+    approvals,
+    charts,
+    cron,
+    enqueue,
+    error_display,
+    failures,
+    history,
+    job_query,
+    object_actions,
+    payload,
+    queue,
+    tabs,
+)
+from .actions import definitions
+from .actions import views as actions
+from .changelist import views as changelist
+from .detail import views as detail
+from .graph import views as graph
+from .overview import step_rates
+from .overview import views as overview
+from .workflow_list import views as workflow_list
+
+__all__ = [
+    "actions",
+    "approvals",
+    "changelist",
+    "charts",
+    "cron",
+    "definitions",
+    "detail",
+    "enqueue",
+    "error_display",
+    "failures",
+    "graph",
+    "history",
+    "job_query",
+    "object_actions",
+    "overview",
+    "payload",
+    "queue",
+    "step_rates",
+    "tabs",
+    "workflow_list",
+]
