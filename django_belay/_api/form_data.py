@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
@@ -17,6 +17,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import parse_duration
 from django_belay.exceptions import ConfigurationError, InvalidAnswer
 from django_belay.parsing import hint_for
+from django_belay.utils.boundary import Real
 
 
 def _deferred_instance(reference: list[Any]) -> Model:
@@ -29,8 +30,8 @@ def _deferred_instance(reference: list[Any]) -> Model:
 
 
 _DECODERS: Final[dict[type, Callable[[Any], Any]]] = {
-    datetime: datetime.fromisoformat,
-    date: date.fromisoformat,
+    Real.datetime: Real.datetime.fromisoformat,
+    Real.date: Real.date.fromisoformat,
     time: time.fromisoformat,
     timedelta: parse_duration,
     Decimal: Decimal,

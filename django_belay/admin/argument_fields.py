@@ -7,7 +7,7 @@ import types
 import typing
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from inspect import Parameter
@@ -24,6 +24,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import encode_enum, format_duration
 from django_belay.contract.json_value import JsonError
 from django_belay.inputs.scalars import TypeCodec
+from django_belay.utils.boundary import Real
 from django_belay.utils.masking import is_secret_name, mask_secrets
 
 from .actions.forms import JSONTextField
@@ -45,8 +46,8 @@ _TEXT_TYPES: Final[dict[Any, tuple[Callable[[str], JSON], Any]]] = {
     int: (parsing.parse_integer, _("A whole number.")),
     float: (lambda text: float(parsing.parse_number(text)), _("A number.")),
     Decimal: (lambda text: str(parsing.parse_number(text)), _("A number.")),
-    datetime: (lambda text: to_project_time(parse_time(text)).isoformat(), TIME_HELP),
-    date: (parsing.clean, _("A date such as 2026-05-01.")),
+    Real.datetime: (lambda text: to_project_time(parse_time(text)).isoformat(), TIME_HELP),
+    Real.date: (parsing.clean, _("A Real.date such as 2026-05-01.")),
     time: (parsing.clean, _("A time such as 14:30.")),
     timedelta: (
         lambda text: format_duration(parsing.parse_duration(text, unit=None)),

@@ -15,6 +15,8 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
+from django_belay.utils.boundary import Real
+
 Ranges: TypeAlias = list[list[Any]]
 #: A field of an instance: the first call that received the instance, its number in that call, and the field's name.
 FieldKey: TypeAlias = tuple[str, int, str]
@@ -33,8 +35,8 @@ _DECODERS: Final[dict[str, Callable[[Any], object]]] = {
     "json": json.loads,
     "UUID": UUID,
     "Decimal": Decimal,
-    "datetime": datetime.fromisoformat,
-    "date": date.fromisoformat,
+    "datetime": Real.datetime.fromisoformat,
+    "date": Real.date.fromisoformat,
     "time": time.fromisoformat,
     "timedelta": lambda count: timedelta(microseconds=count),
 }

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _DATABASE_FIXTURES = frozenset(
     {"db", "transactional_db", "django_db_reset_sequences", "django_db_serialized_rollback", "live_server"}
 )
+_RUNNING_FIXTURES = frozenset({"belay_drain", "belay_inline"})
 
 
 @pytest.fixture(autouse=True)
@@ -49,6 +50,9 @@ def _is_django_ready() -> bool:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give tests with database access permission to query the journal's index database too."""
+    if _is_django_ready() and any(_RUNNING_FIXTURES & {*getattr(item, "fixturenames", ())} for item in items):
+        # Later, the engine would be imported while another fixture has replaced a function, and keep the mock.
+        import django_belay.testing._drain  # noqa: F401
     alias = _index_alias()
     if alias is None:
         return

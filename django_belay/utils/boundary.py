@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime
+import time
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -26,3 +28,15 @@ class Boundary:
         module = self._load()
         self.__dict__ = vars(module)  # Later reads do not get here.
         return getattr(module, name)
+
+
+class Real:
+    """The time types and the clock, for the constants and defaults of modules that are loaded at a boundary.
+
+    That can happen during a test in which freezegun has replaced them. It later restores a module's own variables,
+    but not the contents of a set or a dictionary. It leaves the attributes of a class alone.
+    """
+
+    date = datetime.date
+    datetime = datetime.datetime
+    monotonic = time.monotonic

@@ -26,7 +26,7 @@ import inspect
 from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
@@ -38,10 +38,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
 from django_belay.engine.durable.arguments.object_hashes import DjangoValues, hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import Stream, find_streams
+from django_belay.utils.boundary import Real
 
 #: The common types that a fingerprint describes fully and that a step cannot change.
 SCALARS = frozenset(
-    [str, int, float, bool, bytes, Decimal, UUID, date, datetime, time, timedelta, type(None)]
+    [str, int, float, bool, bytes, Decimal, UUID, Real.date, Real.datetime, time, timedelta, type(None)]
 )
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
 _DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)

@@ -10,7 +10,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from itertools import islice
@@ -22,6 +22,7 @@ from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
 from django_belay.records.job_log import LogMessage
+from django_belay.utils.boundary import Real
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
 #: A step's function, its positional and keyword arguments, and the names in ``ignore_args``.
@@ -32,7 +33,18 @@ MAX_BYTES: Final = 1_000
 MAX_VALUE_BYTES: Final = 80
 MAX_ITEMS: Final = 5
 MAX_DEPTH: Final = 2
-_SCALARS: Final = (type(None), bool, float, Decimal, UUID, date, datetime, time, timedelta, type(Path()))
+_SCALARS: Final = (
+    type(None),
+    bool,
+    float,
+    Decimal,
+    UUID,
+    Real.date,
+    Real.datetime,
+    time,
+    timedelta,
+    type(Path()),
+)
 
 
 def log_failure(

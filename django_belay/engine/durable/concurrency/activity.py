@@ -22,6 +22,7 @@ from django_belay.engine.durable.concurrency import tasks
 from django_belay.engine.durable.concurrency.dependencies import Task, continues_alone, find_busy, is_working
 from django_belay.engine.durable.waits.base import Wait
 from django_belay.exceptions import ReplayDiverged
+from django_belay.utils.boundary import Real
 
 #: How long a call in a thread, such as a query, counts as part of the reaction to the preceding outcome.
 REACTION_S = 0.25
@@ -54,7 +55,7 @@ class BlockedCall:
     record: str | None = None
     waits: Sequence[Wait[object]] = ()
     ended_wait: Wait[object] | None = None
-    since: float = field(default_factory=monotonic)
+    since: float = field(default_factory=Real.monotonic)
 
     @property
     def is_thread(self) -> bool:
@@ -68,7 +69,7 @@ class Reaction:
     task: Task
     awaited: object
     recorded_at: datetime | None
-    since: float = field(default_factory=monotonic)
+    since: float = field(default_factory=Real.monotonic)
 
 
 class JobActivity:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
@@ -22,6 +22,7 @@ from uuid import UUID
 from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STEP_CLASS_PATHS
 from django_belay.engine.durable.history import validation_errors
+from django_belay.utils.boundary import Real
 
 _MAX_BYTES = 400_000
 _MAX_VALUES = 200_000
@@ -40,8 +41,8 @@ _SCALARS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], object]]] 
     "decimal": (Decimal, str, Decimal),
     "uuid": (UUID, str, UUID),
     "path": (Path, lambda path: json.dumps(str(path)), lambda text: Path(json.loads(text))),
-    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
-    "date": (date, date.isoformat, date.fromisoformat),
+    "datetime": (Real.datetime, Real.datetime.isoformat, Real.datetime.fromisoformat),
+    "date": (Real.date, Real.date.isoformat, Real.date.fromisoformat),
     "time": (time, time.isoformat, time.fromisoformat),
     "timedelta": (
         timedelta,
