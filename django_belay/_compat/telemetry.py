@@ -1,4 +1,4 @@
-"""The last flush of Sentry and OpenTelemetry, for a fork that skips their exit handlers."""
+"""Internals of Sentry and OpenTelemetry, such as the last flush for a fork that skips their exit handlers."""
 
 from __future__ import annotations
 
@@ -12,6 +12,16 @@ _PROVIDERS: Final = ("TracerProvider", "MeterProvider", "LoggerProvider")
 def flush_sentry() -> None:
     if sentry_sdk := sys.modules.get("sentry_sdk"):
         sentry_sdk.flush()
+
+
+def allow_second_sentry_event(error: BaseException) -> None:
+    """Make Sentry's ``DedupeIntegration`` forget that it has seen an exception."""
+    import sentry_sdk
+
+    vars(error).pop("_handled_by_sentry", None)  # sentry-sdk 3
+    last_seen = getattr(sentry_sdk.get_client().get_integration("dedupe"), "_last_seen", None)  # sentry-sdk 2
+    if last_seen is not None:
+        last_seen.set(None)
 
 
 def is_provider_class(cls: type) -> bool:

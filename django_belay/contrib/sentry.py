@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+from django_belay._compat.telemetry import allow_second_sentry_event
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Outcome, Retried
@@ -24,7 +25,13 @@ from django_belay.registry import registry
 
 if TYPE_CHECKING:
     from sentry_sdk import Scope
-    from sentry_sdk._types import Event, Hint
+    from sentry_sdk._types import Event, ExcInfo, Hint
+
+#: Sentry's integrations that capture a model client's error and raise it again, by their events' mechanism.
+_MODEL_CLIENTS = frozenset({
+    "anthropic", "cohere", "google_genai", "huggingface_hub", "langchain", "litellm", "openai", "openai_agents",
+    "pydantic_ai",
+})  # fmt: skip
 
 # Scopes by the identity of the claimed row. Another thread reports the timeout of a job that is blocked in a
 # system call, and needs that job's tags and breadcrumbs.
@@ -73,6 +80,7 @@ def _attempt_scope(startup: Scope, job: Job) -> Iterator[None]:
     scope = startup.fork()
     scope.set_new_propagation_context()
     _describe(scope, job)
+    scope.add_error_processor(partial(_label_early_error, set()))
     try:
         with use_isolation_scope(_running.setdefault(id(job), scope)):
             yield
@@ -108,6 +116,25 @@ def _label_failure(kind: str, event: Event, hint: Hint) -> Event:
         exception["mechanism"] = {**(exception.get("mechanism") or {}), "type": "belay", "handled": False}
     if all(map(_is_engine_frame, _frames(event))):
         event.setdefault("fingerprint", ["{{ default }}", kind])
+    return event
+
+
+def _label_early_error(labeled: set[int], event: Event, exc_info: ExcInfo) -> Event:
+    """Label a model client's error as a retry, because it is captured before the job can retry or handle it.
+
+    Sentry sends only the first event of an exception, and a filter may have dropped that one. The next event that
+    is not a retry, such as the final failure, must therefore get through. Error processors run before that check.
+
+    Args:
+        labeled: The identities of the attempt's labeled errors. The errors themselves would keep their frames alive.
+    """
+    error, tags = exc_info[1], event.setdefault("tags", {})
+    if any((one.get("mechanism") or {}).get("type") in _MODEL_CLIENTS for one in _values(event, "exception")):
+        tags["belay.outcome"], event["level"] = "retry", "warning"
+        labeled.add(id(error))
+    elif error is not None and id(error) in labeled and tags.get("belay.outcome") != "retry":
+        labeled.discard(id(error))
+        allow_second_sentry_event(error)
     return event
 
 

@@ -1,6 +1,8 @@
 """A worker reports to Sentry with no configuration beyond ``sentry_sdk.init()``."""
 
 import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import django
 import pytest
@@ -205,3 +207,115 @@ def test_failures_and_crashes_are_reported_with_the_default_integrations(project
     assert failure["exception"]["values"][-1]["mechanism"]["handled"] is False
     assert "stopped unexpectedly" in crash["logentry"]["message"]
     assert reclaim["tags"]["belay.kind"] == "shop.crashes"
+
+
+MODEL_JOBS = """
+    import threading
+    import anthropic, openai, sentry_sdk
+    from django_belay import step
+
+    URL, MESSAGES = os.environ["MODEL_URL"], [{"role": "user", "content": "Hello"}]
+
+    def ask_openai(model):
+        openai.OpenAI(api_key="none", base_url=URL, max_retries=0).chat.completions.create(
+            model=model, messages=MESSAGES
+        )
+
+    def ask_anthropic(model):
+        anthropic.Anthropic(api_key="none", base_url=URL, max_retries=0).messages.create(
+            model=model, messages=MESSAGES, max_tokens=1
+        )
+
+    @job(max_attempts=2, backoff=[0])
+    def recovers(): ask_openai("once-job")
+
+    @step(max_attempts=2, backoff=[0])
+    def ask(): ask_anthropic("once-step")
+
+    @job
+    def step_recovers(): ask()
+
+    @job(max_attempts=2, backoff=[0])
+    def fails(): ask_anthropic("never")
+
+    @job(isolation="process")
+    def isolated(): ask_openai("never")
+
+    @job
+    async def coroutine():
+        async with openai.AsyncOpenAI(api_key="none", base_url=URL, max_retries=0) as gpt:
+            await gpt.chat.completions.create(model="never", messages=MESSAGES)
+
+    @job
+    def handles(report=False):
+        try:
+            ask_openai("never")
+        except openai.APIError as error:
+            if report:
+                sentry_sdk.capture_exception(error)
+
+    @job
+    def reports(): handles(report=True)
+
+    @job
+    def thread_dies():
+        thread = threading.Thread(target=ask_openai, args=["never"])
+        thread.start()
+        thread.join()
+"""
+# The manual's filter, with a switch.
+FINAL_FAILURES = """
+    from sentry_sdk.integrations.anthropic import AnthropicIntegration
+    from sentry_sdk.integrations.openai import OpenAIIntegration
+
+    def before_send(event, hint):
+        is_retry = event.get("tags", {}).get("belay.outcome") == "retry"
+        return None if is_retry and %r else event
+"""
+
+
+@pytest.fixture
+def model_url():
+    """Serve an API that fails the first request for a model named "once...", and all requests for others."""
+    seen = set()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            model = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["model"]
+            self.send_response(200 if model in seen and model.startswith("once") else 500)
+            seen.add(model)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(b'{"choices": [], "content": []}')
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("storage", ["journal"])
+@pytest.mark.parametrize("is_filtered", [True, False])
+def test_errors_of_model_clients_are_retries_until_they_are_final(project, model_url, is_filtered):
+    project.environment.update(MODEL_URL=model_url, NO_PROXY="127.0.0.1", no_proxy="127.0.0.1")
+    options = "auto_enabling_integrations=False, integrations=[OpenAIIntegration(), AnthropicIntegration()]"
+    settings = FINAL_FAILURES % is_filtered + SETTINGS % f"before_send=before_send, {options}"
+    project.create(MODEL_JOBS, settings, migrate=False, MAX_ATTEMPTS=1, PROCESSES=1)
+    project.python("""
+        from django.core.management import call_command
+        call_command("migrate")
+        for function in (recovers, step_recovers, fails, isolated, coroutine, handles, reports, thread_dies):
+            function.enqueue()
+    """)
+    project.work("--preload")
+
+    final = ["coroutine", "fails", "isolated", "reports", "thread_dies"]
+    early = [*final, "fails", "handles", "recovers", "step_recovers"]
+    expected = [(f"shop.{name}", "error") for name in final]
+    expected += [(f"shop.{name}", "warning") for name in early if not is_filtered]
+    # On a slow machine, the worker also reports that the client's imports block the event loop.
+    found = [event for event in events(project) if "exception" in event]
+    assert sorted((event["tags"]["belay.kind"], event["level"]) for event in found) == sorted(expected)
+    assert {summary(event)[2] for event in found} == {"InternalServerError"}
