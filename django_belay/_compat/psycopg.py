@@ -10,7 +10,7 @@ from typing import Any, Final, Self, TypeAlias
 
 import psycopg
 from psycopg import abc, adapt, generators
-from psycopg.errors import error_from_result
+from psycopg.errors import TransactionTimeout, error_from_result
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 from psycopg_pool import ConnectionPool
@@ -92,6 +92,12 @@ class BoundedConnection(psycopg.Connection[Any]):
             if not received:
                 raise psycopg.OperationalError("The connection was lost.")
             results += received
+            if received[0].status == ExecStatus.FATAL_ERROR:
+                error = error_from_result(received[0], encoding=pgconn._encoding)
+                if isinstance(
+                    error, TransactionTimeout
+                ):  # The next read would only find the connection closed.
+                    raise error
         pgconn.exit_pipeline_mode()
         return results[:-1]
 

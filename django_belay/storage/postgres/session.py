@@ -166,7 +166,7 @@ def _translate(error: psycopg.Error) -> Exception:
     text = _first_line(error)
     if isinstance(error, pg.DeadlockDetected | pg.SerializationFailure | pg.LockNotAvailable):
         return Contended(f"The operation conflicted with another transaction: {text}")
-    if isinstance(error, pg.QueryCanceled):
+    if isinstance(error, pg.QueryCanceled | pg.TransactionTimeout):
         return StatementTimeout(f"PostgreSQL cancelled a statement: {text}")
     if isinstance(error, pg.UndefinedTable):
         return SchemaMissing(

@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import psycopg
@@ -16,7 +16,7 @@ import pytest
 
 from django_belay._compat import psycopg as bounded
 from django_belay._compat.psycopg import BoundedConnection
-from django_belay.exceptions import BelayError, StorageError, Unavailable
+from django_belay.exceptions import BelayError, StatementTimeout, StorageError, Unavailable
 from django_belay.storage.postgres import pipeline, pool
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.session import Transaction, atomically
@@ -149,6 +149,18 @@ def test_idle_in_transaction_timeout_raises_unavailable(
         transaction.run("quick")
     assert session.run("quick") != before
     session.close()
+
+
+@pytest.mark.parametrize("names", [["slow"], ["quick", "slow", "quick"]], ids=["statement", "pipeline"])
+def test_transaction_timeout_is_a_timeout(postgres_server: PostgresServer, names: list[str]) -> None:
+    with closing(PoolSession(postgres_server.parameters, PoolOptions(size=1))) as session:
+        with session.borrow() as connection:
+            if connection.info.server_version < 170000:
+                pytest.skip("transaction_timeout needs PostgreSQL 17.")
+            connection.execute("SET transaction_timeout = 200")
+        with pytest.raises(StatementTimeout, match="transaction timeout"):
+            session.run(*names) if len(names) == 1 else session.run_together(names, {})
+        assert session.run("quick")
 
 
 def test_one_lost_connection_discards_the_others(
