@@ -3,7 +3,7 @@
 set -euo pipefail
 
 version() { pgbouncer --version 2>/dev/null | sed -n 's/^PgBouncer //p'; }
-[ "$(printf '%s\n' 1.21 "$(version)" | sort -V | tail -n 1)" = 1.21 ] || exit 0
+[ "$(printf '%s\n' 1.22 "$(version)" | sort -V | tail -n 1)" = 1.22 ] || exit 0
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -25,7 +25,7 @@ def find_program() -> str | None:
 def supports_prepared_statements(program: str) -> bool:
     output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
     major, minor = output.split()[1].split(".")[:2]
-    return (int(major), int(minor)) >= (1, 21)
+    return (int(major), int(minor)) >= (1, 22)  # 1.21 ignores the DEALLOCATE ALL of psycopg's rollback.
 
 
 class Bouncer:

@@ -49,7 +49,7 @@ def test_prepared_statements_work_through_pooler(
 ) -> None:
     if not supports_prepared_statements(pgbouncer_path):
         # Skip even under --require-tools: CI uses Debian's older version if it cannot build PgBouncer.
-        pytest.skip("Prepared statements need PgBouncer 1.21 or later.")
+        pytest.skip("Prepared statements need PgBouncer 1.22 or later.")
     workers = [
         scenario.start_worker(bouncer.dsn(scenario.dsn), options={"prepare": "always"}) for _ in range(2)
     ]

@@ -264,7 +264,7 @@ class PoolSession:
             self._logged_pooler = True
             logger.info(
                 "Prepared statements are disabled because a connection pooler was detected. If it supports "
-                'them (PgBouncer 1.21 or later), set the storage option "prepare" to "always" to reduce '
+                'them (PgBouncer 1.22 or later), set the storage option "prepare" to "always" to reduce '
                 "query planning time."
             )
 
