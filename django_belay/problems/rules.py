@@ -473,7 +473,7 @@ def _postgres(stats: dict[str, Any]) -> Iterator[Problem]:
             "pid": stats["transaction_pid"],
         }
         yield Problem("long-transaction", "warning", message)
-    if stats["dead_rows"] > max(MAX_DEAD_ROWS, MAX_DEAD_ROW_RATIO * stats["rows"]):
+    if stats["dead_rows"] and stats["dead_rows"] > max(MAX_DEAD_ROWS, MAX_DEAD_ROW_RATIO * stats["rows"]):
         yield Problem("dead-rows", "warning", _describe_dead_rows(stats))
 
 

@@ -24,9 +24,22 @@ def describe_snapshot(stats: Mapping[str, Any]) -> str:
     }
     name = format_name(stats["snapshot_name"] or "") or _("an unnamed client")
     holder = holders[stats["snapshot_holder"]] % {"name": name, "pid": stats["snapshot_pid"]}
+    if database := stats["snapshot_database"]:
+        holder = _("%(holder)s in database %(database)s") % {
+            "holder": holder,
+            "database": format_name(database),
+        }
     age = stats["snapshot_age"]
     text = ngettext("%(holder)s (%(count)s transaction old)", "%(holder)s (%(count)s transactions old)", age)
     return text % {"holder": holder, "count": format_number(age)}
+
+
+def has_transaction_stats(stats: Mapping[str, Any]) -> bool:
+    """Return whether the oldest open transaction is known, or known to be none.
+
+    The start of another role's transaction is hidden, although its snapshot is not.
+    """
+    return stats["transaction_s"] is not None or not (stats["snapshot_holder"] or stats["unreadable_views"])
 
 
 def describe_release(stats: Mapping[str, Any]) -> str:

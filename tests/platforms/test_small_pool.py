@@ -125,6 +125,26 @@ def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
 
 
 @pytest.mark.full
+def test_transactions_leave_room_if_the_role_may_not_read_the_statistics_views(
+    pgbouncer_path: str, cluster: Cluster, scenario: Scenario, tmp_path: Path
+) -> None:
+    site = Site(tmp_path)
+    with scenario.connect() as connection:
+        connection.execute("CREATE ROLE restricted IN ROLE pg_read_all_data, pg_write_all_data")
+        connection.execute("REVOKE EXECUTE ON FUNCTION pg_stat_get_activity FROM PUBLIC")
+        connection.execute(f'ALTER DATABASE "{connection.info.dbname}" SET role = restricted'.encode())
+    with closing(Bouncer(pgbouncer_path, cluster, pool_size=2)) as bouncer:
+        worker = scenario.start_worker(bouncer.dsn(scenario.dsn), QUEUES=QUEUES, IDLE_POLL=0.1)
+        scenario.enqueue("Platforms.Holds")
+        site.started("holds")
+        scenario.enqueue("Platforms.Holds")
+        worker.await_log("too few server connections")
+        assert len(site.lines("holds.started")) == 1
+        site.release("holds")
+        assert_first_attempts_succeed(scenario)
+
+
+@pytest.mark.full
 def test_job_continues_when_clients_that_wait_for_its_lock_fill_the_pool(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:

@@ -76,11 +76,46 @@ def test_writer_is_named_instead_of_the_snapshots_that_wait_for_it(primary: Clus
         assert "Its holder is import," in advise(primary)
 
 
+def test_writer_in_another_database_is_named_instead_of_a_bystander(primary: Cluster) -> None:
+    with connect(primary) as reader, connect(primary, dbname="other", application_name="shell") as writer:
+        writer.execute("BEGIN; SELECT pg_current_xact_id()")
+        advise(primary)
+        reader.execute(HOLD)
+        text = advise(primary)
+        assert f"Its holder is shell, process {writer.info.backend_pid} in database other (" in text
+        assert f"pg_terminate_backend({writer.info.backend_pid})" in text
+        writer.execute("ROLLBACK")
+        assert f"pg_terminate_backend({reader.info.backend_pid})" in advise(primary)
+
+
+def test_prepared_transaction_in_another_database(primary: Cluster) -> None:
+    with connect(primary) as reader, connect(primary, dbname="other") as writer:
+        writer.execute("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'transfer'")
+        reader.execute(HOLD)
+        text = advise(primary)
+        writer.execute("ROLLBACK PREPARED 'transfer'")
+    assert "Its holder is prepared transaction transfer in database other (" in text
+
+
 def test_other_database_and_transaction_without_snapshot_are_ignored(primary: Cluster) -> None:
     with connect(primary, dbname="other") as other, connect(primary, user="site") as own:
         other.execute(HOLD)
         own.execute("BEGIN; SELECT 1")
         assert "Run VACUUM" in advise(primary)
+
+
+def test_long_transaction_is_reported_although_another_view_is_unreadable(
+    primary: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules, "OLD_TRANSACTION_S", 0.0)
+    monkeypatch.setattr(rules, "MAX_DEAD_ROWS", 10**6)
+    execute(primary, "REVOKE SELECT ON pg_replication_slots FROM PUBLIC")
+    try:
+        with connect(primary, user="site", application_name="nightly") as own:
+            own.execute(HOLD)
+            assert "A transaction from nightly has been open" in advise(primary)
+    finally:
+        execute(primary, "GRANT SELECT ON pg_replication_slots TO PUBLIC")
 
 
 def test_prepared_transaction(primary: Cluster) -> None:

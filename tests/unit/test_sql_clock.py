@@ -17,4 +17,4 @@ def test_only_diagnostic_statements_read_the_server_clock():
         for path in (ROOT / "django_belay").rglob("*.sql")
         if SERVER_CLOCK.search(re.sub("--.*", "", path.read_text(encoding="utf-8")))
     }
-    assert names == {"find_pool_users", "read_clock", "server_stats"}
+    assert names == {"find_pool_users", "read_clock", "server_stats", "_oldest_transaction", "_table_stats"}

@@ -40,7 +40,7 @@ from django_belay.models import Job
 from django_belay.problems.base import Link, Problem
 from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
-from django_belay.problems.snapshots import describe_snapshot
+from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
 from django_belay.queries.recent import (
     RecentOutcomes,
     recent_outcomes,
@@ -254,17 +254,17 @@ def _storage(metrics: Metrics) -> Iterator[tuple[str, str]]:
 
 
 def _postgres(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    counts = {"rows": format_number(stats["rows"]), "dead": format_number(stats["dead_rows"])}
-    yield _("Rows in belay_jobs"), _("about %(rows)s live, %(dead)s dead") % counts
-    age = format_seconds(stats["vacuumed_s"])
-    yield _("Last vacuum"), _("%(duration)s ago") % {"duration": age} if age else _("never")
-    snapshot = describe_snapshot(stats)
-    if (
-        stats["transaction_s"] is not None or not snapshot
-    ):  # The start of another role's transaction is hidden.
+    if stats["rows"] is not None:
+        counts = {"rows": format_number(stats["rows"]), "dead": format_number(stats["dead_rows"])}
+        yield _("Rows in belay_jobs"), _("about %(rows)s live, %(dead)s dead") % counts
+        age = format_seconds(stats["vacuumed_s"])
+        yield _("Last vacuum"), _("%(duration)s ago") % {"duration": age} if age else _("never")
+    if has_transaction_stats(stats):
         yield _("Oldest open transaction"), format_seconds(stats["transaction_s"]) or _("none")
-    if snapshot:
+    if snapshot := describe_snapshot(stats):
         yield _("Oldest snapshot"), snapshot
+    if views := stats["unreadable_views"]:
+        yield _("Views that the database role may not read"), ", ".join(views)
 
 
 def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -123,7 +123,7 @@ class Admission:
         is_full = False
         while not is_full and not has_room.wait(CHECK_S):
             self._one_at_a_time_until = math.inf
-            [(has_other_jobs, is_busy)] = connection.execute(statement("find_pool_users")).fetchall()
+            has_other_jobs, is_busy = _find_pool_users(connection)
             # While other clients are completing statements, the probe is only queued behind them. If none is,
             # the pooler may still be opening a connection, unless something else explains the delay.
             is_stuck = not is_busy and (has_other_jobs or self._began_without_room)
@@ -155,6 +155,19 @@ class Admission:
             logger.warning(
                 "The connection pooler has too few server connections, so jobs wait to begin transactions."
             )
+
+
+def _find_pool_users(connection: psycopg.Connection[Any]) -> tuple[bool, bool]:
+    """Return whether other jobs have transactions, and whether other clients are completing statements.
+
+    If the role may not read the views, only the probe tells whether there is room. The caller ends the failed
+    transaction either way.
+    """
+    try:
+        [(has_other_jobs, is_busy)] = connection.execute(statement("find_pool_users")).fetchall()
+    except psycopg.errors.InsufficientPrivilege:
+        return False, False
+    return has_other_jobs, is_busy
 
 
 def _start_thread(function: Callable[..., None], *args: Any) -> None:

@@ -14,7 +14,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine
-from django_belay.problems.snapshots import describe_snapshot
+from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
 from django_belay.problems.step_rates import RateUsage
 from django_belay.queries.keys import COUNTS, BusiestKeys, find_busiest_keys
 
@@ -121,16 +121,18 @@ class Command(output.PrintingCommand):
         vacuumed, oldest = stats["vacuumed_s"], stats["transaction_s"]
         holder = f"{stats['transaction_application'] or 'unnamed client'}, process {stats['transaction_pid']}"
         transaction = "none" if oldest is None else f"{oldest:.1f} s, {output.printable(holder)}"
-        self.stdout.write(
-            "\nTable belay_jobs\n"
-            f"  estimated rows: {stats['rows']:,} live, {stats['dead_rows']:,} dead\n"
-            f"  last vacuum: {'never' if vacuumed is None else f'{vacuumed:.0f} s ago'}"
-        )
-        snapshot = describe_snapshot(stats)
-        if oldest is not None or not snapshot:  # The start of another role's transaction is hidden.
+        self.stdout.write("\nTable belay_jobs")
+        if stats["rows"] is not None:
+            self.stdout.write(
+                f"  estimated rows: {stats['rows']:,} live, {stats['dead_rows']:,} dead\n"
+                f"  last vacuum: {'never' if vacuumed is None else f'{vacuumed:.0f} s ago'}"
+            )
+        if has_transaction_stats(stats):
             self.stdout.write(f"  oldest open transaction: {transaction}")
-        if snapshot:
+        if snapshot := describe_snapshot(stats):
             self.stdout.write(f"  oldest snapshot: {snapshot}")
+        if views := stats["unreadable_views"]:
+            self.stdout.write(f"  views that the database role may not read: {', '.join(views)}")
 
     def _write_journal_stats(self, stats: dict[str, Any]) -> None:
         last, lag = stats["last_write_s"], stats["index_lag_s"]

@@ -13,6 +13,10 @@ from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import from_row, json_text, to_params
 from django_belay.storage.postgres.session import Transaction, atomically
 
+_TABLE_STATS = ("rows", "dead_rows", "vacuumed_s")
+_TRANSACTION_STATS = ("transaction_s", "transaction_pid", "transaction_application")
+_SNAPSHOT_STATS = ("snapshot_holder", "snapshot_name", "snapshot_pid", "snapshot_age", "snapshot_database")
+
 
 class RuntimeMixin(LineMixin):
     def read_clock(self) -> datetime:
@@ -25,21 +29,23 @@ class RuntimeMixin(LineMixin):
 
         Row counts are estimates. ``vacuumed_s`` is the time since the last vacuum, or ``None`` if none ran.
         ``snapshot_holder`` is ``session``, ``replica``, ``slot`` or ``prepared``. ``snapshot_age`` counts transactions.
+        ``snapshot_database`` is the holder's database, if that is another one.
+
+        A statistic is ``None`` if it needs one of the ``unreadable_views``. The snapshot needs every view, because
+        the oldest one that the others show may only be waiting for the real holder.
         """
-        [row] = self.session.run("server_stats")
-        names = (
-            "rows",
-            "dead_rows",
-            "vacuumed_s",
-            "transaction_s",
-            "transaction_pid",
-            "transaction_application",
-            "snapshot_holder",
-            "snapshot_name",
-            "snapshot_pid",
-            "snapshot_age",
-        )
-        return dict(zip(names, row, strict=True))
+        names = (*_TABLE_STATS, *_TRANSACTION_STATS, *_SNAPSHOT_STATS)
+        unreadable = [name for (name,) in self.session.run("find_unreadable_views")]
+        statements: dict[str, tuple[str, ...]] = {} if unreadable else {"server_stats": names}
+        if unreadable and "pg_stat_user_tables" not in unreadable:
+            statements["_table_stats"] = _TABLE_STATS
+        if unreadable and "pg_stat_activity" not in unreadable:
+            statements["_oldest_transaction"] = _TRANSACTION_STATS
+        stats: dict[str, JSON] = {**dict.fromkeys(names), "unreadable_views": unreadable}
+        for statement, columns in statements.items():
+            for row in self.session.run(statement):
+                stats.update(zip(columns, row, strict=True))
+        return stats
 
     def put_queue(self, name: str, opts: JSON, *, now: datetime) -> None:
         self.session.run("put_queue", {"name": name, "opts": json_text(opts), "now": now})
