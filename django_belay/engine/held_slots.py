@@ -22,7 +22,7 @@ from typing import NamedTuple
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
 
-#: The time that a parking run gets to release its connection before another is parked for the same waiter.
+#: The time that a parking run gets to release its connection before another is parked for the same request.
 RELEASE_S = 0.4
 
 

@@ -4,10 +4,10 @@
 |---|---|
 | A *waiter* for each job | Its ``WaiterName``, and the payload of ``build_waiter()`` |
 | The line's state | A ``LineState`` |
-| The line's *mark*, on PostgreSQL | A name that starts with the state's ``due`` |
+| The line's *due entry*, on PostgreSQL | A name that starts with the state's ``due`` |
 | ``IN_LINE``, in each job's scope | ``until``, the ``ready_at`` that a line last gave it, and any ``WakeUp`` |
 
-``storage.base.waking`` uses the first two to choose the next jobs. A reader of the recent marks finds the lines that
+``storage.base.waking`` uses the first two to choose the next jobs. A reader of the recent due entries finds the lines that
 have become due without passing the earlier states that an old snapshot keeps.
 
 A waiter is never updated when its job changes. It counts only while the job still has the ``ready_at`` with which it
@@ -108,8 +108,8 @@ class LineState:
         front: For each queue, the waiter that the last search would have woken next. If there was none, the first
             job that has joined since.
         queue: The queue that had the last turn.
-        cursors: For a level, the group that had the last turn. For a priority, the time that was last found to
-            precede its due jobs.
+        cursors: The last turn of each level and the queue position of each priority. They share a field because
+            1.3 rejects new ones, so use their methods.
         watched: The woken jobs that have yet to be seen starting. See ``storage.base.late_jobs``.
     """
 
@@ -136,6 +136,20 @@ class LineState:
         self.floors[name.queue] = min(name.floor, self.floors.get(name.queue, name.floor))
         self.front = self.front or [name.text]
 
+    def get_last_turn(self, level: str) -> str:
+        """Return the group of a level that had the last turn, or an empty string."""
+        return self.cursors.get(level, "")
+
+    def set_last_turn(self, name: WaiterName) -> None:
+        self.cursors[name.level] = name.group
+
+    def get_queue_position(self, priority: str, default_ms: int) -> int:
+        """Return the time that was last found to precede the due jobs of a priority."""
+        return int(self.cursors.get(priority, default_ms))
+
+    def set_queue_position(self, priority: str, position_ms: int) -> None:
+        self.cursors[priority] = str(position_ms)
+
     def drop_unused_cursors(self) -> None:
         """Forget the levels and priorities that come before all waiters of their queue."""
         self.cursors = {
@@ -149,7 +163,7 @@ def get_scope(limit_name: str) -> str:
     return WAITER_SCOPE + limit_name
 
 
-def get_mark_suffix(limit: StepLimit) -> str:
+def get_due_entry_suffix(limit: StepLimit) -> str:
     return _to_digits(limit.identity, KEY_END)
 
 

@@ -30,15 +30,15 @@ def test_full_budget_has_no_waiters_until_a_job_asks():
     )
     budget.on_wait = waiting.set
     budget.acquire(None, wait=True)
-    assert not budget.has_waiters()
+    assert not budget.has_requests()
     assert not waiting.is_set()
     job = threading.Thread(target=lambda: budget.acquire(None, wait=True), daemon=True)
     job.start()
     assert waiting.wait(5)
-    assert budget.has_waiters()
+    assert budget.has_requests()
     budget.release()
     job.join(5)
-    assert not budget.has_waiters()
+    assert not budget.has_requests()
 
 
 def test_threads_leave_room_for_isolated_jobs_only_when_those_begin(monkeypatch):

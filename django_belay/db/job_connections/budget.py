@@ -1,7 +1,7 @@
 """The gate through which the jobs of one process get their connections to one database.
 
 A thread asks for a connection at its first query. An isolated job reserves those of its process before it starts. Both
-wait in one line, and count against one limit. An isolated job must also fit in the server's ``headroom``. While it
+wait their turn in one order, and count against one limit. An isolated job must also fit in the server's ``headroom``. While it
 doesn't, threads pass it, because they can reuse a connection that is already open.
 
 So that no queue stops another, a job needs no room if its *peers*, the admitted isolated jobs of its queue, can't be
@@ -88,7 +88,7 @@ class ConnectionBudget:
         self._must_log = logs
         self._limit = self._limit_for(DEFAULT_CAPACITY)
         self._lock = threading.Lock()
-        self._waiters: deque[_Request] = deque()
+        self._requests: deque[_Request] = deque()
         self.on_wait: Callable[[], None] = lambda: None
         self.in_use = 0
         self.reserved = 0
@@ -138,9 +138,9 @@ class ConnectionBudget:
         allowed = MINIMUM if free >= self.count_reserved_for_others() else 1
         return min(self.in_use, opened) <= allowed or bool(self._configured)
 
-    def has_waiters(self) -> bool:
+    def has_requests(self) -> bool:
         """Return whether a job is waiting for a connection that another job of this process could release."""
-        return any(not request.is_held_back for request in self._waiters.copy())
+        return any(not request.is_held_back for request in self._requests.copy())
 
     def note_full(self) -> None:
         """Lower the limit to the connections in use. It then grows by one per second."""
@@ -182,7 +182,7 @@ class ConnectionBudget:
         """Return how many jobs like ``run`` its queue has room for, including those that are running."""
         with self._lock:
             peers, free = self._list_peers(run), self._limit - self.reserved
-            # One may wait in line for the connections of threads, which would otherwise never leave any.
+            # One may wait for the connections of threads, which would otherwise never leave any.
             room = max((free - self.in_use) / count, free >= count, not peers)
             if self.headroom:
                 on_server = self.headroom.count_jobs(count, is_alone=not peers)
@@ -251,7 +251,7 @@ class ConnectionBudget:
 
     def _is_below_minimum(self) -> bool:
         """Return whether a job may connect regardless of the reservations of isolated jobs."""
-        was_refused = time.monotonic() - self._full_at < 1  # Jobs then wait in line instead of all retrying.
+        was_refused = time.monotonic() - self._full_at < 1  # Jobs then take turns instead of all retrying.
         return self.in_use < min(1 if was_refused else MINIMUM, self._limit, self._pool_size)
 
     def _has_room(self, count: int) -> bool:
@@ -260,19 +260,19 @@ class ConnectionBudget:
         return not held or held + count <= min(self._limit, recovering)
 
     def _iterate_before(self, request: _Request) -> Iterator[_Request]:
-        return takewhile(lambda other: other is not request, self._waiters)
+        return takewhile(lambda other: other is not request, self._requests)
 
     def _is_next(self, request: _Request) -> bool:
-        return not self._waiters or all(other.is_held_back for other in self._iterate_before(request))
+        return not self._requests or all(other.is_held_back for other in self._iterate_before(request))
 
     def _wait(
         self, request: _Request, take: Callable[[_Request], bool], run: Run | None, timeout_s: float
     ) -> bool:
-        """Wait in line until ``take`` succeeds. Return false on timeout or interruption."""
+        """Wait until ``take`` succeeds. Return false on timeout or interruption."""
         started = time.monotonic()
         wakeup = request.wakeup = threading.Event()
         with self._lock:
-            self._waiters.append(request)
+            self._requests.append(request)
         try:
             self.on_wait()
             while not (run and run.pending) and time.monotonic() - started < timeout_s:
@@ -288,7 +288,7 @@ class ConnectionBudget:
             return False
         finally:
             with self._lock:
-                self._waiters.remove(request)
+                self._requests.remove(request)
                 self._wake_next(and_held_back=self.headroom is not None)
 
     def _warn(self, message: str) -> None:
@@ -298,8 +298,8 @@ class ConnectionBudget:
 
     def _wake_next(self, *, and_held_back: bool = False) -> None:
         """Wake the first job that is not held back."""
-        woken = [request for request in self._waiters if request.is_held_back] if and_held_back else []
-        woken += islice((request for request in self._waiters if not request.is_held_back), 1)
+        woken = [request for request in self._requests if request.is_held_back] if and_held_back else []
+        woken += islice((request for request in self._requests if not request.is_held_back), 1)
         for request in woken:
             if request.wakeup:
                 request.wakeup.set()

@@ -73,7 +73,7 @@ class PostgresBinding(Binding):
         return previous is not None and previous.has_ended and self._pool.is_stale(raw)
 
     def is_scarce(self) -> bool:
-        return self._is_counted and (self._pool.budget.has_waiters() or _has_waiters(self.connection.pool))
+        return self._is_counted and (self._pool.budget.has_requests() or _is_exhausted(self.connection.pool))
 
     def release(self) -> None:
         if self._is_counted:
@@ -265,7 +265,7 @@ def is_server_full(error: BaseException) -> bool:
     return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
 
 
-def _has_waiters(django_pool: Any) -> bool:
+def _is_exhausted(django_pool: Any) -> bool:
     """Return whether Django's pool is exhausted. Threads outside the budget can leave a job waiting there."""
     stats = django_pool.get_stats() if django_pool else None
     return bool(stats and stats["requests_waiting"] and stats["pool_size"] >= stats["pool_max"])

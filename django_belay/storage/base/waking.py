@@ -125,11 +125,11 @@ class _Walk:
                 depth = max(4 * depth, depth + self._room // len(groups) + 1)
 
     def _read_groups(self, head: WaiterName, count: int, depth: int) -> list[list[Waiter]]:
-        """Return the first waiters of the groups after the cursor, going round to the first group."""
-        last, cursor = get_last_name(head.level), self.state.cursors.get(head.level, "")
+        """Return the first waiters of the groups after the last turn, going round to the first group."""
+        last, turn = get_last_name(head.level), self.state.get_last_turn(head.level)
         ranges = [(head.floor, last)]
-        if cursor >= head.group:
-            ranges = [(get_last_name(cursor), last), (head.floor, get_last_name(cursor))]
+        if turn >= head.group:
+            ranges = [(get_last_name(turn), last), (head.floor, get_last_name(turn))]
         found: list[list[Waiter]] = []
         for after, end in ranges:
             if groups := count - len(found):
@@ -208,7 +208,8 @@ class Search(_Walk):
                 queues.append(queue)
                 self._chosen.append(waiter)
                 self._room -= waiter.units
-                state.queue, state.cursors[waiter.name.level] = waiter.name.queue, waiter.name.group
+                state.queue = waiter.name.queue
+                state.set_last_turn(waiter.name)
             elif waiter:
                 self._front.append(waiter.name)
 
@@ -220,16 +221,16 @@ class Search(_Walk):
             if waiter.name.group in probes:
                 break
             probes[waiter.name.group] = waiter
-            self.state.cursors[head.level] = waiter.name.group
+            self.state.set_last_turn(waiter.name)
         self._probes += probes.values()
 
     def _wake_chosen(self) -> None:
         woken, now_ms, late_at = self._chosen + self._probes, to_ms(self._now), self._now + self._grace
-        fronts = self._find_queue_fronts(woken)
+        positions = self._find_queue_positions(woken)
         for index, waiter in enumerate(woken):
             name, is_probe = waiter.name, index >= len(self._chosen)
             turn_ms = now_ms - len(woken) + 1 + index  # This orders the jobs and their tickets.
-            ready_ms = min(turn_ms, max(waiter.place_ms, fronts[name.priority]))
+            ready_ms = min(turn_ms, max(waiter.place_ms, positions[name.priority]))
             ticket = 0 if is_probe else make_ticket(name.job_id, from_ms(turn_ms))
             reports_from = None
             if self._levels[name.level].watch(name, ready_ms, to_ms(late_at)):
@@ -238,17 +239,17 @@ class Search(_Walk):
             lifetime_s = get_ticket_lifetime_s(ticket, late_at) if ticket else 0
             self.wakes.append(Wake(waiter, from_ms(ready_ms), ticket or None, lifetime_s, notice))
 
-    def _find_queue_fronts(self, woken: list[Waiter]) -> dict[str, int]:
+    def _find_queue_positions(self, woken: list[Waiter]) -> dict[str, int]:
         """Return a time for each priority that is just before its due jobs, other than those that were woken."""
-        fronts, cursors = {}, self.state.cursors
+        positions = {}
         for waiter in sorted(woken, key=lambda one: one.place_ms):
             priority, job = waiter.name.priority, waiter.job
-            if priority not in fronts:
-                after_ms = int(cursors.get(priority, waiter.place_ms - 1))
+            if priority not in positions:
+                after_ms = self.state.get_queue_position(priority, waiter.place_ms - 1)
                 first = self._reader.find_first_due(job.queue, job.priority, after_ms=after_ms, now=self._now)
-                fronts[priority] = to_ms(self._now) if first is None else first - 1
-                cursors[priority] = str(fronts[priority])
-        return fronts
+                positions[priority] = to_ms(self._now) if first is None else first - 1
+                self.state.set_queue_position(priority, positions[priority])
+        return positions
 
     def _list_next_changes(self, free_at: datetime) -> Iterator[datetime]:
         """Yield the times at which to search again. Joining, resuming a queue and starting late also make it due."""

@@ -68,7 +68,7 @@ class StepLineMixin(StoreMixin):
             "due_scope": DUE_SCOPE,
             "since_ms": since and to_ms(since),
         }
-        rows = self.session.run("list_due_marks" if due_at and since else "list_step_lines", params)
+        rows = self.session.run("list_due_entries" if due_at and since else "list_step_lines", params)
         return [(name, key, signature) for name, key, signature in rows]
 
     def wake_step_waiters(
@@ -147,7 +147,7 @@ def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
         "line_scope": LINE_SCOPE,
         "line": limit.identity,
         "due_scope": DUE_SCOPE,
-        "mark_suffix": step_lines.get_mark_suffix(limit),
+        "due_entry_suffix": step_lines.get_due_entry_suffix(limit),
         "in_line": IN_LINE,
         "ticket_bucket": limit.ticket_bucket,
         **others,

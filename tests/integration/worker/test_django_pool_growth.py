@@ -72,7 +72,7 @@ def plan(postgres_server, monkeypatch):
             fill=lambda count: [connect() for _ in range(count)],
             start=start,
             pool=pool,
-            has_waiters=manager._pools["default"].budget.has_waiters,
+            has_requests=manager._pools["default"].budget.has_requests,
         )
         for finished in [job.finish() for job in jobs]:
             finished.result(timeout=60)
@@ -93,7 +93,7 @@ def test_job_waits_instead_of_growing_the_pool_on_a_full_server(plan, others, al
     for job in running:
         job.connect().result(timeout=20)
     waiting = plan.start().connect()
-    eventually(lambda: plan.has_waiters() or waiting.done())
+    eventually(lambda: plan.has_requests() or waiting.done())
     assert not waiting.done()
     running[0].finish()
     waiting.result(timeout=20)

@@ -141,7 +141,7 @@ def test_job_of_an_idle_queue_passes_those_that_wait(plan):
     assert worker.start(queue="video") == 1
     with ThreadPoolExecutor(1) as thread:
         admitted = thread.submit(worker.start, 1, timeout_s=60, run=waiting)
-        eventually(lambda: worker.gate._waiters)
+        eventually(lambda: worker.gate._requests)
         started = worker.start(queue="mail")
         waiting.pending = Shutdown
     assert (started, admitted.result()) == (1, 0)
@@ -154,8 +154,8 @@ def test_thread_passes_a_job_that_exceeds_the_headroom(plan):
     with ThreadPoolExecutor(2) as threads:
         admitted = threads.submit(worker.start, 1, timeout_s=60, run=waiting)
         try:
-            eventually(lambda: worker.gate._waiters)
-            assert not worker.gate.has_waiters()  # A job that waits in place need not give up its connection.
+            eventually(lambda: worker.gate._requests)
+            assert not worker.gate.has_requests()  # A job that waits in place need not give up its connection.
             for _ in range(4):
                 threads.submit(worker.gate.acquire, None, wait=True).result(timeout=20)
         finally:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Stage(Enum):
-    """Where a run stands with a limit. From each stage, a refused call can lead to ``LEAVING``."""
+    """A run's claim on a limit. A call that tries to park ends the claim, and so returns the run to ``NEW``."""
 
     #: It has no claim on the limit.
     NEW = auto()
@@ -37,18 +37,19 @@ class Stage(Enum):
     WOKEN = auto()
     #: It may wait in place for the rest of its grant, although other jobs are parked.
     GRANTED = auto()
-    #: A call was left to park, and all others follow it. If the job keeps running, it is ``WOKEN`` in time.
-    LEAVING = auto()
 
 
 @dataclass(slots=True, kw_only=True)
-class Departure:
-    """What a job needs to join a line when it parks, or to ask again if other tasks keep it running.
+class PendingPark:
+    """A call's request to park, which the run's later calls share.
+
+    The job joins the line once its other tasks have stopped. If they keep it running, its calls ask again as ``WOKEN``.
 
     Attributes:
         name: The name of its waiter.
         until: When it resumes if nothing wakes it.
         room_at: When the limit should have room.
+        began_at: When the first call tried to park.
         was_asked: Whether the worker asked the job to park.
         looked_at: When the run last looked for parked jobs.
         retry_at: When its calls ask again, once that has been decided.
@@ -59,7 +60,7 @@ class Departure:
     units: int
     ticket: int
     until: datetime
-    left_at: datetime
+    began_at: datetime
     room_at: datetime
     was_asked: bool
     looked_at: datetime
@@ -73,10 +74,10 @@ class Usage:
     Attributes:
         calls: The names of the calls, including replayed ones.
         waiting: Those that are waiting in place or for a lock.
-        served: The units taken since the run began or last left a call to park.
+        served: The units taken since the run began or last tried to park.
         since: When the job first parked for its next unit, which gives it its place in the line.
         until: The time to resume that was last recorded for that wait.
-        departure: Set in the stage ``LEAVING``.
+        pending_park: Set from when a call tries to park until the calls ask again.
         keeps_place: Whether the job returns to the place in its queue from which it was claimed.
         front: The parked jobs that were next when the run last looked.
     """
@@ -87,7 +88,7 @@ class Usage:
     served: int = 0
     since: datetime | None = None
     until: datetime | None = None
-    departure: Departure | None = None
+    pending_park: PendingPark | None = None
     keeps_place: bool = True
     front: Sequence[step_lines.WaiterName] | None = None
     thread_lock: threading.Lock = field(default_factory=threading.Lock)
@@ -105,8 +106,11 @@ class Usage:
         # There can be more keys than slots. If each job kept its place, the first would never let the others start.
         self.keeps_place = not limit.is_per_key
 
-    def leave(self, departure: Departure) -> None:
-        self.stage, self.departure, self.served = Stage.LEAVING, departure, 0
+    def begin_park(self, park: PendingPark) -> None:
+        self.stage, self.pending_park, self.served = Stage.NEW, park, 0
+
+    def cancel_park(self) -> None:
+        self.stage, self.pending_park = Stage.WOKEN, None
 
 
 class Throttles:
@@ -138,12 +142,12 @@ class Throttles:
         # A call that has lost a race no longer waits.
         awaited = {ready_at, *(wait.deadline for wait in attempt.parked_on)}
         for usage in list(self.usage.values()):
-            if ready_at and (departure := usage.departure) and departure.until in awaited:
+            if ready_at and (park := usage.pending_park) and park.until in awaited:
                 place = (job.ready_at or job.inserted_at) if usage.keeps_place else None
-                waiter = step_lines.build_waiter(ready_at, job.leased_by, departure.units, place)
-                join = partial(attempt.services.storage.join_step_line, ticket=departure.ticket)
+                waiter = step_lines.build_waiter(ready_at, job.leased_by, park.units, place)
+                join = partial(attempt.services.storage.join_step_line, ticket=park.ticket)
                 with attempt.run.engine():
-                    attempt.write(join, departure.limit, departure.name, waiter)
+                    attempt.write(join, park.limit, park.name, waiter)
 
     @contextmanager
     def waiting(self, parents: Sequence[str]) -> Iterator[None]:

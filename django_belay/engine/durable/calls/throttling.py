@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from django_belay.contract.names import job_scope
 from django_belay.engine.durable.calls.limit_choice import Choice, Situation, choose
-from django_belay.engine.durable.calls.limit_usage import Departure, Stage, Throttles
+from django_belay.engine.durable.calls.limit_usage import PendingPark, Stage, Throttles
 from django_belay.engine.durable.calls.step_waits import StepWait
 from django_belay.engine.durable.concurrency.activity import GRACE_S
 from django_belay.engine.held_slots import Hold
@@ -153,8 +153,8 @@ class Throttle:
                 return None
             if self._usage.stage is Stage.RESUMED:
                 self._read_wake_up()
-            elif self._usage.departure and not self._must_stay():
-                self._follow(self._usage.departure)
+            elif self._usage.pending_park and not self._must_stay():
+                self._share_park(self._usage.pending_park)
             self._refusal = self._attempt.write(self._take_unit)
         return None if self._refusal is None else self._plan_wait(self._refusal)
 
@@ -172,11 +172,11 @@ class Throttle:
         if wake_up.late_at is not None and wake_up.late_at <= to_ms(self._services.clock.now()):
             self._attempt.write(storage.make_step_line_due, self._limit)
 
-    def _follow(self, departure: Departure) -> None:
-        """Leave like the earlier call, unless it is time to ask again. No line can wake a job that is running."""
-        if departure.retry_at is None or departure.retry_at > self._services.clock.now():
-            self._leave(departure)
-        self._usage.stage, self._usage.departure = Stage.WOKEN, None
+    def _share_park(self, park: PendingPark) -> None:
+        """Park like the earlier call, unless it is time to ask again. No line can wake a job that is running."""
+        if park.retry_at is None or park.retry_at > self._services.clock.now():
+            self._raise_throttled(park)
+        self._usage.cancel_park()
 
     def _take_unit(self, *, now: datetime) -> Refusal | None:
         if not self._ticket:
@@ -292,47 +292,47 @@ class Throttle:
                 self._record_wait(since, usage.until)
             if self._attempt.root.live_tasks:  # Joining the line would delete the ticket too late.
                 self._attempt.write(self._services.storage.drop_step_ticket, self._limit, self._ticket)
-        departure = Departure(
+        park = PendingPark(
             limit=self._limit,
             name=self._get_waiter_name(since),
             units=units,
             ticket=self._ticket,
             until=usage.until,
-            left_at=now,
+            began_at=now,
             room_at=room_at,
             was_asked=was_asked,
             looked_at=now,
         )
-        usage.leave(departure)
-        self._leave(departure)
+        usage.begin_park(park)
+        self._raise_throttled(park)
 
-    def _leave(self, departure: Departure) -> NoReturn:
-        raise Throttled(departure.until, partial(self._find_retry_time, departure))
+    def _raise_throttled(self, park: PendingPark) -> NoReturn:
+        raise Throttled(park.until, partial(self._find_retry_time, park))
 
-    def _find_retry_time(self, departure: Departure) -> datetime | None:
-        """Return when the calls that have left ask again, or ``None`` if that is still undecided. This blocks.
+    def _find_retry_time(self, park: PendingPark) -> datetime | None:
+        """Return when the calls that tried to park ask again, or ``None`` if that is still undecided. This blocks.
 
         If they asked any sooner, a job with many tasks would never be idle for long enough to park.
         """
         now = self._services.clock.now()
-        if departure.retry_at is None:
+        if park.retry_at is None:
             # A running step may need one of those calls. Ask before the coordinator gives up on it.
-            is_overdue = now - departure.left_at > timedelta(seconds=GRACE_S / 2)
-            if is_overdue or not self._must_keep_leaving(departure, now):
-                departure.retry_at = max(departure.room_at, now + RENEWAL)
-        return departure.retry_at
+            is_overdue = now - park.began_at > timedelta(seconds=GRACE_S / 2)
+            if is_overdue or not self._must_still_park(park, now):
+                park.retry_at = max(park.room_at, now + RENEWAL)
+        return park.retry_at
 
-    def _must_keep_leaving(self, departure: Departure, now: datetime) -> bool:
+    def _must_still_park(self, park: PendingPark, now: datetime) -> bool:
         """Return whether the job is still on its way to parking, because another job needs its slot or units."""
         usage = self._usage
         if usage.waiting:
             return True
-        if departure.was_asked:
+        if park.was_asked:
             return not self._attempt.was_kept_busy()
         if usage.calls.isdisjoint(list(self._attempt.run.running_steps)):
             return False
-        if now - departure.looked_at >= RENEWAL:
-            usage.front, departure.looked_at = self._read_front(), now
+        if now - park.looked_at >= RENEWAL:
+            usage.front, park.looked_at = self._read_front(), now
         return bool(usage.front)
 
     def _get_waiter_name(self, since: datetime) -> str:

@@ -16,7 +16,7 @@ lowered AS (
 ), new_line AS (
   SELECT COALESCE((SELECT payload FROM lowered), %(state)s::jsonb) AS payload
 ),
-{due_mark}
+{due_entry}
 INSERT INTO belay_signals (scope, name, payload, inserted_at)
 SELECT %(line_scope)s::text, %(line)s::text, %(state)s::jsonb, %(now)s::timestamptz WHERE NOT EXISTS (TABLE line)
 RETURNING name

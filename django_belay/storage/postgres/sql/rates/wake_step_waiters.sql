@@ -42,5 +42,5 @@ wakes AS MATERIALIZED (
 ), new_line AS (
   SELECT n.payload FROM (SELECT %(state)s::jsonb AS payload) AS n WHERE n.payload IS NOT NULL
 ),
-{due_mark}
+{due_entry}
 SELECT DISTINCT w.queue FROM woken AS w WHERE w.state <> 'paused'

@@ -1,4 +1,4 @@
--- list_due_marks · belay_signals primary key
+-- list_due_entries · belay_signals primary key
 -- Describe the lines that became due in a range of time. The range leaves out all but the newest dead rows.
 SELECT s.payload ->> 0, s.payload ->> 1, s.payload ->> 2 FROM belay_signals AS s, generate_series(1, (SELECT 1))
  WHERE s.scope = (SELECT %(due_scope)s::text)
