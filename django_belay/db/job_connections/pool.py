@@ -26,7 +26,7 @@ from psycopg import pq, sql
 from django_belay._compat.psycopg import count_handlers
 from django_belay._platform import channels, processes
 from django_belay.db.job_connections.budget import IDLE_S, ConnectionBudget
-from django_belay.db.job_connections.room import Room
+from django_belay.db.job_connections.room import LAST_CONNECTIONS, Room
 from django_belay.engine.loop import Loop
 from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.capacity import read_limits
@@ -103,7 +103,7 @@ class Pool:
         self._connecting = threading.Semaphore(CONCURRENT_CONNECTS)
         self._one_at_a_time = threading.Lock()
         self._closer: Loop | None = None
-        self._forked_at = 0.0
+        self._forked_at = self._handed_out_at = 0.0
         self._opened: WeakSet[Connection] = WeakSet()
         # At the last count: the server's free connections below HIGH_WATER, and those plus this pool's own.
         self._room = self._ceiling = math.inf
@@ -163,7 +163,7 @@ class Pool:
             if not _would_grow(django_pool):
                 return self._add(take())
             # That pool replaces a connection that is closed, so it is too late to refuse one after counting on it.
-            if not self._may_connect(counts_first=True):
+            if not self._may_connect(counts_first=True) and not self._must_break_stall():
                 raise ServerFull
             connection = self._add(take())
             try:
@@ -215,7 +215,16 @@ class Pool:
     def _add(self, connection: Connection) -> Connection:
         with self._lock:
             self._opened.add(connection)
+            self._handed_out_at = time.monotonic()
         return connection
+
+    def _must_break_stall(self) -> bool:
+        """Return whether Django's pool may grow above ``HIGH_WATER``, because no job has got a connection for a while.
+
+        The jobs that have them may be polling for the one that asks, and the project has sized the pool for that.
+        """
+        is_stalled = time.monotonic() - self._handed_out_at > IDLE_S
+        return is_stalled and self._left_by_others - self.count_own() > LAST_CONNECTIONS
 
     def count_own(self) -> int:
         """Return how many of this process's connections are open, whether idle or not."""

@@ -87,7 +87,8 @@ def test_pool_has_one_connection_until_jobs_need_more(plan):
 
 
 @pytest.mark.parametrize(("others", "allowed"), [(12, 3), (15, 2), (18, 1)])
-def test_job_waits_instead_of_growing_the_pool_on_a_full_server(plan, others, allowed):
+def test_job_waits_instead_of_growing_the_pool_on_a_full_server(plan, monkeypatch, others, allowed):
+    monkeypatch.setattr("django_belay.db.job_connections.pool.IDLE_S", 600 if others < 17 else 0)
     plan.fill(others)
     running = [plan.start() for _ in range(allowed)]
     for job in running:
@@ -105,6 +106,15 @@ def test_child_of_a_waiting_parent_gets_a_connection(plan):
     for parent in (plan.start(), plan.start()):
         parent.connect().result(timeout=20)
         parent.call(expect_result).result()
+    plan.start().connect().result(timeout=20)
+    assert plan.pool.get_stats()["pool_size"] == 3
+
+
+def test_child_of_a_polling_parent_gets_a_connection(plan, monkeypatch):
+    plan.fill(14)
+    for _ in range(2):
+        plan.start().connect().result(timeout=20)
+    monkeypatch.setattr("django_belay.db.job_connections.pool.IDLE_S", 0.1)
     plan.start().connect().result(timeout=20)
     assert plan.pool.get_stats()["pool_size"] == 3
 

@@ -155,7 +155,9 @@ def test_thread_passes_a_job_that_exceeds_the_headroom(plan):
         admitted = threads.submit(worker.start, 1, timeout_s=60, run=waiting)
         try:
             eventually(lambda: worker.gate._requests)
-            assert not worker.gate.has_requests()  # A job that waits in place need not give up its connection.
+            assert (
+                not worker.gate.has_requests()
+            )  # A job that waits in place need not give up its connection.
             for _ in range(4):
                 threads.submit(worker.gate.acquire, None, wait=True).result(timeout=20)
         finally:
