@@ -106,14 +106,17 @@ def classify_exception(
     now: datetime,
     default_backoff: Backoff | None = None,
     is_retry_free: bool = False,
+    has_advanced: bool = False,
     skips_backoffs: bool = False,
 ) -> Outcome | None:
     """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease.
 
     With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt. With ``skips_backoffs``,
-    one without a delay is retried at once however often it is repeated.
+    one without a delay is retried at once however often it is repeated. With ``has_advanced``, it isn't a repetition.
     """
-    outcome = _classify(error, job, options, now, default_backoff, is_retry_free, skips_backoffs)
+    outcome = _classify(
+        error, job, options, now, default_backoff, is_retry_free, has_advanced, skips_backoffs
+    )
     if isinstance(outcome, Retried | Failed) and (difference := find_difference(error)):
         return classify_mismatch(outcome, difference, job)
     return outcome
@@ -126,6 +129,7 @@ def _classify(
     now: datetime,
     default_backoff: Backoff | None,
     is_retry_free: bool,
+    has_advanced: bool,
     skips_backoffs: bool,
 ) -> Outcome | None:
     error = primary_exception(error)
@@ -151,7 +155,7 @@ def _classify(
     is_free = is_retry_free and is_only_retry_after(error)  # Middleware may have replaced the error.
     if not is_free and is_final(error, job, options):
         return Failed(error=entry)
-    earlier = 0 if is_free else count_zero_delays(job)  # A job whose retry is free has advanced since.
+    earlier = 0 if has_advanced else count_zero_delays(job)
     if not skips_backoffs and has_zero_delay(error, job, now=now):
         entry[ZERO_DELAYS] = earlier + 1
     delay = delay_after(error, options.backoff or default_backoff, job, now=now, zero_delays=earlier)

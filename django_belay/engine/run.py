@@ -136,6 +136,7 @@ class Run:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
+        has_advanced: Whether a step has finished since the job's last failure. It is set only after ``RetryAfter``.
         is_retry_free: Whether the job has raised a ``RetryAfter`` that consumes no attempt.
         prefetched_steps: The step history, if the worker has already read it.
         parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
@@ -172,6 +173,7 @@ class Run:
         "created_at",
         "definition",
         "expects_result",
+        "has_advanced",
         "has_ended",
         "in_place_s",
         "is_abandoned",
@@ -216,7 +218,7 @@ class Run:
         self._in_user_code = False
         self.pending: Interruption | None = None
         self._sent = False
-        self.has_ended = self.is_retry_free = False
+        self.has_ended = self.has_advanced = self.is_retry_free = False
         self.parks_until: set[str] | None = None
         self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}

@@ -78,3 +78,16 @@ def test_repeated_zero_delay_pauses_the_steps_limit(clock, as_in_a_worker, place
         clock.advance(timedelta(seconds=20))
         drain(with_scheduled=True)
     assert other.times[0] - service.times[5] >= timedelta(seconds=16)
+
+
+@pytest.mark.parametrize("max_attempts", [None, 50])
+@pytest.mark.parametrize("rate", [None, "crm"])
+def test_finished_step_starts_the_count_again(clock, as_in_a_worker, max_attempts, rate):
+    services = [Service(0, 0, 0), Service(0), Service(0, 0)]
+    request = step(name="request", rate=rate, wait_in_place=0)(lambda number: services[number].request())
+    with override_belay(RATES={"crm": "1000/h"}):
+        deploy(lambda: [request(number) for number in range(3)], max_attempts=max_attempts).enqueue()
+        drain(with_scheduled=True)
+    first, second, third = (service.list_gaps() for service in services)
+    assert (first, second, third[0]) == ([0, 1, 2], [0], 0)
+    assert third[1] <= 1

@@ -28,6 +28,8 @@ from django_belay.engine.durable.waits.base import Wait
 from django_belay.engine.outcomes import (
     PAUSED_RATES,
     build_error_entry,
+    count_zero_delays,
+    has_retry_after,
     is_final,
     is_only_retry_after,
     read_zero_delays,
@@ -90,6 +92,13 @@ class Backoffs:
         retry = self._steps.history.steps.get(f"{RETRY}{call}:{failed_attempts}")
         return read_zero_delays(read_value(retry)) if retry else 0
 
+    def count_zero_delays_of_job(self) -> int:
+        """Return the same for the job's attempts, unless a step has finished since."""
+        return 0 if self._has_advanced_since_failure() else count_zero_delays(self._run.job)
+
+    def _has_advanced_since_failure(self) -> bool:
+        return self._steps.has_advanced(_get_failure_time(self._run.job), since_free_retry=False)
+
     def note_error(self, call: str, error: Exception) -> dict[str, JSON]:
         """Keep the traceback of a failed attempt, and return the ``cause`` for its record."""
         entry = build_error_entry(error, self._run.job, now=self._services.clock.now())
@@ -105,6 +114,8 @@ class Backoffs:
         """Store or delete the signals of a job that has returned or has raised ``error``. This blocks."""
         if self._steps.is_read_only or not self._steps.has_history:
             return
+        if error is not None and has_retry_after(error):
+            self._run.has_advanced = self._has_advanced_since_failure()
         backoff = self._find_awaited(error, parked_on)
         free_error = error if error is not None and self._is_free(error) else None
         if free_error is not None:
@@ -131,7 +142,7 @@ class Backoffs:
         is_set = settings.is_max_attempts_set or options.max_attempts is not None
         if is_set or job.max_attempts != settings.max_attempts or not is_only_retry_after(error):
             return False
-        return self._steps.has_advanced(_get_failure_time(job)) and not is_final(
+        return self._steps.has_advanced(_get_failure_time(job), since_free_retry=True) and not is_final(
             error, replace(job, attempt=job.attempt - 1), options
         )
 

@@ -59,7 +59,6 @@ from django_belay.engine.durable.waits.timers import LimitTimer, Timer
 from django_belay.engine.legacy import lost_keys
 from django_belay.engine.outcomes import (
     ZERO_DELAYS,
-    count_zero_delays,
     delay_after,
     has_retry_after,
     has_zero_delay,
@@ -700,7 +699,7 @@ class StepCall:
         if self._throttle and has_retry_after(error):
             note_pause(error, self._definition.rate or "")
             # The job's attempts may be repeating the step.
-            repeats = max(zero_delays, count_zero_delays(job))
+            repeats = max(zero_delays, self._calls.backoffs.count_zero_delays_of_job())
             self._throttle.pause(
                 delay_after(error, backoff, job, now=services.clock.now(), zero_delays=repeats)
             )

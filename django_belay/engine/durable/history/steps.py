@@ -234,10 +234,10 @@ class Steps(StepCosts):
         is_at_risk = name in self._rollbacks and (self._uncommitted[name] or self._is_rolled_back(name))
         return name in self.history.steps and not is_at_risk
 
-    def has_advanced(self, failed_at: datetime | None) -> bool:
-        """Return whether a step that later runs will skip has finished since the last failure or free retry."""
+    def has_advanced(self, failed_at: datetime | None, *, since_free_retry: bool) -> bool:
+        """Return whether a step that later runs will skip has finished since the last failure, or also free retry."""
         for step in reversed(list(self.history.steps.values())):
-            if step.name.startswith(FREE_RETRY):
+            if since_free_retry and step.name.startswith(FREE_RETRY):
                 return False
             if (
                 step.job_id == self._run.job.id
