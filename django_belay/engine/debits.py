@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from django_belay.contract.admission import MAX_COUNT, Limits, Rate, window_start
+from django_belay.contract.job import Job
 from django_belay.contract.names import resource_bucket
 from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.recount import Recount, is_late_start
@@ -58,7 +59,7 @@ def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[
             return
         recount, changes = Recount([rate], services.clock.now(), recount), _Changes(queue, limits, rate)
         for run in late:
-            recount.move(rate.estimate, run.charged_at, partial(changes.list_counters, run))
+            recount.move(rate.estimate, run.charged_at, partial(changes.list_counters, run.job))
             run.charged_at = recount.counted_at
         yield partial(write, recount)
 
@@ -81,6 +82,29 @@ def charge_retry(run: Run, services: Services) -> bool:
     return False
 
 
+def refund_unstarted(jobs: Sequence[Job], services: Services, *, charged_at: datetime) -> None:
+    """Return the estimates of claimed jobs whose code will not run. This blocks only if a queue has a rate limit."""
+    by_queue: dict[str, _Changes] = {}
+    for job in jobs:
+        limits = services.queues.get_limits(job.queue)
+        if limits.rate:
+            changes = by_queue.setdefault(job.queue, _Changes(job.queue, limits, limits.rate))
+            changes.add(job, -limits.rate.estimate, at=charged_at)
+    for changes in by_queue.values():
+        if debits := changes.to_list():
+            with suppress(StorageError):
+                _write(services, changes.rate, debits, services.clock.now())
+
+
+def _write(services: Services, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
+    if rate.strict:
+        services.storage.debit_counters(debits, now=now)
+        return
+    for bucket, window, amount in debits:  # Older journal owners have only this operation.
+        at = now if window == window_start(now, rate.period_s) else datetime.fromtimestamp(window, UTC)
+        services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=at)
+
+
 class _Changes:
     """The net changes to the counters of one queue's rate limit."""
 
@@ -88,11 +112,11 @@ class _Changes:
         self.queue, self.rate, self._limits = queue, rate, limits
         self._amounts: Counter[tuple[str, int]] = Counter()
 
-    def list_counters(self, run: Run, at: datetime) -> list[tuple[str, int]]:
-        return Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(run.job))
+    def list_counters(self, job: Job, at: datetime) -> list[tuple[str, int]]:
+        return Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(job))
 
-    def add(self, run: Run, amount: int, *, at: datetime) -> None:
-        for counter in self.list_counters(run, at):
+    def add(self, job: Job, amount: int, *, at: datetime) -> None:
+        for counter in self.list_counters(job, at):
             self._amounts[counter] += amount
 
     def to_list(self) -> list[tuple[str, int, int]]:
@@ -132,7 +156,7 @@ class Debits:
                     covered = min(units, unused) if rate.strict else 0
                     self._unused[member] = unused - covered
                     units -= covered
-                changes.add(member, units, at=now)
+                changes.add(member.job, units, at=now)
             if is_own and not rate.strict:
                 self._add_refunds(changes)
             self._apply(changes, now)
@@ -152,16 +176,9 @@ class Debits:
                 self._add_refunds(changes)
                 self._apply(changes, self._services.clock.now())
 
-    def refund_unstarted(self) -> None:
-        """Return the whole estimate of a run that has not started and never will."""
-        if changes := self._find(None):
-            with suppress(StorageError):
-                changes.add(self._run, -changes.rate.estimate, at=self._run.charged_at)
-                self._apply(changes, self._services.clock.now())
-
     def _add_refunds(self, changes: _Changes) -> None:
         for member, unused in self._unused.items():
-            changes.add(member, -unused, at=member.charged_at)
+            changes.add(member.job, -unused, at=member.charged_at)
             self._unused[member] = 0
 
     def _apply(self, changes: _Changes, now: datetime) -> None:
@@ -170,9 +187,9 @@ class Debits:
         used = [(bucket, window, amount) for bucket, window, amount in debits if amount > 0]
         if refunded:
             with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
-                self._write(changes.rate, refunded, now)
+                _write(self._services, changes.rate, refunded, now)
         if used:
-            write = partial(self._write, changes.rate, used, now)
+            write = partial(_write, self._services, changes.rate, used, now)
             retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
 
     def _find(self, resource: str | None) -> _Changes | None:
@@ -183,14 +200,6 @@ class Debits:
             if is_match:
                 return _Changes(name, queues.get_limits(name), rate)
         return None
-
-    def _write(self, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
-        if rate.strict:
-            self._services.storage.debit_counters(debits, now=now)
-            return
-        for bucket, window, amount in debits:  # Older journal owners have only this operation.
-            at = now if window == window_start(now, rate.period_s) else datetime.fromtimestamp(window, UTC)
-            self._services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=at)
 
     def _warn(self, resource: str | None) -> None:
         # Rate limits can be removed at run time, which must not fail a job that has done its work.

@@ -1,9 +1,12 @@
 """Keep steps that wait in place, for a backoff or a rate limit, from taking the slots that other jobs need.
 
 Such a step *holds* its run's slot. While jobs are due but cannot start, at most half of the slots may be held,
-rounded up. A wait for a rate limit also gives up an only slot, because its job can go on waiting indefinitely.
-The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
+rounded up. The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
 parks them all, because its replacement cannot.
+
+A wait for a rate limit can go on indefinitely, so it gives up even an only slot, or one in which its job's other steps are
+running. That is costly, so it does so only for a job that *outranks* its own: one with a higher priority or, in a
+fair queue, any job of its priority once it has had its turn.
 
 As with any wait in place, a run also parks if another job is waiting for its database connection.
 """
@@ -27,19 +30,40 @@ RELEASE_S = 0.4
 
 
 class Hold(NamedTuple):
-    """A run's reason to keep its slot. The run with the greatest value parks first.
+    """A run's reason to keep its slot. See ``rank``.
 
     Attributes:
         can_park: If false, the slot counts as held, but the run keeps it.
         served: The number of calls that the awaited rate limit has admitted since the job last parked.
         since: When the step began to wait, which may have been in an earlier run.
         is_for_limit: Whether it waits for a rate limit, rather than for a backoff.
+        is_working: Whether other steps of the job are running in the slot.
+        has_turn: Whether the run has made fewer calls than a tenant's turn has.
     """
 
     can_park: bool
     served: int
     since: datetime
     is_for_limit: bool = False
+    is_working: bool = False
+    has_turn: bool = False
+
+    @property
+    def rank(self) -> tuple[bool, bool, int, datetime]:
+        """The run with the greatest value parks first."""
+        return self.can_park, not self.is_working, self.served, self.since
+
+
+class Excess(NamedTuple):
+    """A run that must park if a job is due, or with ``needs_rank``, if that job outranks it."""
+
+    run: Run
+    hold: Hold
+    needs_rank: bool
+
+    def is_outranked_by(self, priority: int, *, takes_turns: bool) -> bool:
+        own = self.run.job.priority
+        return priority < own or (priority == own and takes_turns and not self.hold.has_turn)
 
 
 class HeldSlots:
@@ -54,6 +78,7 @@ class HeldSlots:
         self._held: dict[Run, Hold] = {}
         self._freed_at = -math.inf
         self._park_requests: dict[Run, list[Future[None]]] = {}
+        self._busy_keys: dict[str, dict[str, datetime]] = {}
         self.on_held: Callable[[], None] = lambda: None
 
     def __bool__(self) -> bool:
@@ -83,15 +108,24 @@ class HeldSlots:
             self._held[run] = hold
             self.on_held()
 
-    def find_excess(self, slots: int, queue: str | None = None) -> Run | None:
+    def has_slot_for_key(self, queue: str, key: str, *, slots: int, until: datetime, now: datetime) -> bool:
+        """Count a key of a rate limit as busy until a time. Return whether the queue has a slot for each busy key."""
+        with self._lock:
+            others = self._busy_keys.get(queue, {}).items()
+            busy = [(other, end) for other, end in others if end > now and other != key]
+            self._busy_keys[queue] = dict([*busy, (key, until)][-slots - 1 :])
+            return len(busy) < slots
+
+    def find_excess(self, slots: int, queue: str | None = None) -> Excess | None:
         """If too many slots of a queue or the process are held, return the run to park first."""
         held = self._held.copy()
         runs = [run for run in held if queue in (None, run.job.queue)]
-        needs_only_slot = slots == 1 and any(held[run].is_for_limit for run in runs)
-        if len(runs) <= math.ceil(slots / 2) and not needs_only_slot:
+        is_within_half = len(runs) <= math.ceil(slots / 2)
+        if is_within_half and not (slots == 1 and any(held[run].is_for_limit for run in runs)):
             return None
-        first = max(runs, key=held.__getitem__)
-        return first if held[first].can_park else None
+        first = max(runs, key=lambda run: held[run].rank)
+        hold = held[first]
+        return Excess(first, hold, is_within_half or hold.is_working) if hold.can_park else None
 
     def free_scarce_resource(self) -> None:
         """Park the first of the runs whose connection another job is waiting for."""
@@ -99,7 +133,7 @@ class HeldSlots:
         runs = [run for run, hold in held.items() if hold.can_park and run.holds_scarce_resource()]
         if runs and time.monotonic() - self._freed_at > RELEASE_S:
             self._freed_at = time.monotonic()
-            self.park(max(runs, key=held.__getitem__))
+            self.park(max(runs, key=lambda run: held[run].rank))
 
     def park_all(self) -> None:
         for run, hold in self._held.copy().items():

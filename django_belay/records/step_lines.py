@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job
 from django_belay.records.reserved import WAITER_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
@@ -84,10 +84,11 @@ class WakeUp(NamedTuple):
     late_at: int | None
 
     @classmethod
-    def read(cls, job_id: int, payload: Mapping[str, Any]) -> WakeUp | None:
-        if "woken_by" not in payload:
+    def read(cls, job: Job, payload: Mapping[str, Any]) -> WakeUp | None:
+        """Return the wake-up that led to a job's claim. The signal outlasts it, and must not favor later retries."""
+        if "woken_by" not in payload or not is_same_time(job.ready_at, payload["until"]):
             return None
-        implied = make_ticket(job_id, from_ms(payload["until"]))  # 1.3 doesn't store the number.
+        implied = make_ticket(job.id, from_ms(payload["until"]))  # 1.3 doesn't store the number.
         return cls(payload["woken_by"], payload.get("ticket", implied), payload.get("late_at"))
 
     def to_payload(self, ready_at: datetime) -> dict[str, JSON]:

@@ -794,6 +794,7 @@ class StorageMachine(RuleBasedStateMachine):
             ),
         )
         compare("a pending retry", lambda b: b.reader().has_retry_ahead(["north"], now=now))
+        compare("the first priority", lambda b: b.reader().find_first_priority("north", now=now))
         compare("the used queues", lambda b: b.reader().list_used_queues())
         compare("the queue stats", lambda b: b.reader().queue_stats(now=now))
         self.comparison.compare_job(parent)

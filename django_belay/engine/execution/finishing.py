@@ -29,10 +29,11 @@ from django_belay.contract.outcome import (
     Succeeded,
 )
 from django_belay.engine.accidents import Records, classify_failure
+from django_belay.engine.debits import refund_unstarted
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.hooks import StoredOutcome, call_hook
 from django_belay.engine.outcomes import build_error_entry, classify_exception, is_expected
-from django_belay.engine.run import Interrupted, Run
+from django_belay.engine.run import Decline, Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, lease_log, outcome_name, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
@@ -130,6 +131,8 @@ class Finisher:
             run.stop_resources()
         acks = []
         for result in results:
+            if isinstance(result.error, Decline):
+                refund_unstarted([result.run.job], self._services, charged_at=result.run.charged_at)
             result.ack = self._build_ack(result, duration_s)
             if result.ack:
                 acks.append(result.ack)
@@ -208,6 +211,7 @@ class Finisher:
                 now=now,
                 default_backoff=backoff,
                 is_retry_free=is_free,
+                has_advanced=result.run.has_advanced,
                 skips_backoffs=self._services.skips_backoffs,
             )
         except BaseException as failure:

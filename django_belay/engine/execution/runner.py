@@ -20,7 +20,7 @@ from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.accidents import classify_failure
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.debits import confirm_start, is_late
+from django_belay.engine.debits import confirm_start, is_late, refund_unstarted
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.cleanup import compensation_job, waiting_forks
@@ -174,6 +174,7 @@ class Runner:
             call_hook(self._services.hooks.job_started, get_context(attempt))
             return []
         attempt.run.end()
+        refund_unstarted([attempt.run.job], self._services, charged_at=attempt.run.charged_at)
         acks = [Ack(lease=attempt.run.lease, outcome=outcome)]
         self.finisher.submit(acks, False)
         return acks

@@ -23,7 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.contract.job import Job, Step
-from django_belay.engine.debits import Debits
+from django_belay.engine.debits import refund_unstarted
 from django_belay.engine.execution.runner import DecidedRun, Runner, build_release
 from django_belay.engine.held_slots import Hold
 from django_belay.engine.ipc import Channel
@@ -172,7 +172,7 @@ class IsolatedExecutor:
             may_start = False
         run.end()
         if not may_start:
-            Debits(run, self._services).refund_unstarted()
+            refund_unstarted([run.job], self._services, charged_at=run.charged_at)
         if run.is_abandoned:
             return []
         error = self._exit_error(run) if may_start else Snooze(run.job.ready_at or run.claimed_at)
@@ -192,7 +192,8 @@ class IsolatedExecutor:
         """Leave a job that has no room to another worker. It has not run, so no signal or statistic reports it."""
         run.end()
         self.crowded_queues.add(run)
-        Debits(run, self._services).refund_unstarted()  # First, so that the job's next claim has the units.
+        # First, so that the job's next claim has the units.
+        refund_unstarted([run.job], self._services, charged_at=run.charged_at)
         acks = [build_release(run)]
         self._runner.finisher.submit(acks, False)
         return acks

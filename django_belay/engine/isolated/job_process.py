@@ -51,6 +51,9 @@ class _ForwardingSlots(HeldSlots):
     def set_held(self, run: Run, hold: Hold | None) -> None:
         self._send(Held(hold))
 
+    def has_slot_for_key(self, *_: object, **__: object) -> bool:
+        return False  # This process can't see the other keys.
+
 
 class _ForwardingLog:
     """Sends each message to the worker process at once, so that it needs no connection and survives a kill."""

@@ -35,7 +35,9 @@ from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.engine.chunk_run import ChunkCollector
-from django_belay.engine.execution.runner import Runner, build_release, build_start_failure
+from django_belay.engine.debits import refund_unstarted
+from django_belay.engine.execution.runner import DecidedRun, Runner, build_release, build_start_failure
+from django_belay.engine.held_slots import Excess
 from django_belay.engine.isolated.executor import ROOM_S, START_S
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
@@ -266,7 +268,7 @@ class Producer:
         if self._services.in_place_waits:
             self._services.in_place_waits.park_if_full()
 
-    def _find_excess_runs(self) -> dict[str, Run]:
+    def _find_excess_runs(self) -> dict[str, Excess]:
         """Return the run that must give up its held slot for each queue, if that queue has due jobs."""
         held, concurrency = self._services.held_slots, self._services.options.concurrency
         in_process = held.find_excess(concurrency) if self._slots.total >= concurrency else None
@@ -275,10 +277,10 @@ class Producer:
             running, slots = self._slots.running.get(name, 0), self.planner.concurrency.get(name, 1)
             # Under a limit that all workers share, a process has only the slots that it has filled.
             is_capped = queue.limits.queue_limit is not None and not self._limits_await_acks
-            run = held.find_excess(running, name) if running >= slots or is_capped else None
-            run = run or (in_process if running < slots else None)
-            if run and name not in self._services.queues.paused:
-                found[name] = run
+            excess = held.find_excess(running, name) if running >= slots or is_capped else None
+            excess = excess or (in_process if running < slots else None)
+            if excess and name not in self._services.queues.paused:
+                found[name] = excess
         return found
 
     def _free_held_slots(self) -> None:
@@ -292,8 +294,18 @@ class Producer:
             _, checked = self._services.storage.ack_and_claim(
                 [], identity, demands=[], limited=list(runs), now=now
             )
-            for run in {runs[queue] for queue in checked.claimable}:
+            for run in {
+                runs[queue].run for queue in checked.claimable if self._must_park(runs[queue], queue)
+            }:
                 self._services.held_slots.park(run)
+
+    def _must_park(self, excess: Excess, queue: str) -> bool:
+        """Return whether a run must give its slot to the due jobs of a queue."""
+        if not excess.needs_rank:
+            return True
+        priority = self._services.storage.find_first_priority(queue, now=self._services.clock.now())
+        takes_turns = queue == excess.run.job.queue and self._services.queues.get_limits(queue).fair
+        return priority is not None and excess.is_outranked_by(priority, takes_turns=takes_turns)
 
     # Claiming
 
@@ -447,6 +459,10 @@ class Producer:
         for run in resumed:
             self._start(run)
         self.start_due()
+        unstarted = [
+            job for job, item in zip(jobs, prepared, strict=True) if isinstance(item, Ack | DecidedRun)
+        ]
+        refund_unstarted(unstarted, self._services, charged_at=now)
 
     def _prepare(self, job: Job, now: datetime) -> Run | Ack:
         """Return the run of a claimed job, or its ack if it will not run."""
@@ -502,6 +518,7 @@ class Producer:
         elif queue in self.planner.chunk_sizes and not self.planner.has_room(queue):
             # A claim from a chunk queue exceeds the free slots, and may include other kinds that were moved there.
             until = self._services.clock.now() + timedelta(seconds=THROTTLE_PAUSE_S)
+            refund_unstarted([run.job], self._services, charged_at=run.charged_at)
             self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
         else:
             self._slots.take(queue)

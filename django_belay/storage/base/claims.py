@@ -124,6 +124,13 @@ class ClaimStorage(Protocol):
         """
 
     @read()
+    def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
+        """Return the highest priority, which is the lowest number, among a queue's due jobs.
+
+        Like ``ack_and_claim()``, it may overlook a job for a bounded time.
+        """
+
+    @read()
     def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
         """Return the leases from these rounds that have not been renewed, ordered by job ID.
 

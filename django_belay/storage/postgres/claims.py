@@ -73,6 +73,12 @@ class ClaimMixin(BookmarkMixin):
             )
         return _claim(self.session, bookmarks, acks, round_, demands, limited, locked, now)
 
+    def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
+        bookmark = self._bookmarks[queue]
+        params = {"queue": queue, "now": now, **mark_params({} if bookmark.passed else {queue: bookmark})}
+        priority: int | None = self.session.run("find_first_priority", params)[0][0]
+        return priority
+
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)
 

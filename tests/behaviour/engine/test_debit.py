@@ -16,6 +16,7 @@ from django_belay.exceptions import Unavailable
 from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import claim_under_limits
+from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
 RATE = Rate(allowed=100, period_s=60, estimate=10, resource="llm")
@@ -126,3 +127,19 @@ def test_invalid_amount_is_rejected(bench: Workbench) -> None:
                 ctx.debit(amount)
 
     run(bench, job)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    "fields",
+    [{"kind": "unknown"}, {"input": {"new": 1}}, {"kind": "expired"}],
+    ids=["kind", "argument", "expired"],
+)
+def test_job_that_does_not_start_leaves_its_unit_to_the_next(make_child, strict, fields) -> None:
+    limits = Limits(rate=Rate(allowed=1, period_s=86_400, strict=strict))
+    worker = make_child(lambda: None, queues={"default": QueueOptions(limits=limits)})
+    worker.bench.define(lambda: None, "expired", expires=0.001)
+    worker.add(**fields)
+    job_id = worker.add(priority=1)
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from django_belay import current_step, step
-from django_belay.contract.admission import Limits, Rate
+from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.held_slots import HeldSlots, Hold
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Resource, current_run
@@ -168,12 +168,12 @@ def test_longest_turn_parks_first_and_longest_wait_last(clock):
     for index in (2, 0, 3, 1):
         slots.set_held(runs[index], holds[index])
     for run in runs[:3]:
-        assert slots.find_excess(1) is run
+        assert slots.find_excess(1).run is run
         slots.park(run)
     assert slots.find_excess(1) is None
     for run in runs[:2]:
         slots.set_held(run, Hold(False, 9, now))
-    assert slots.find_excess(4) is runs[3]
+    assert slots.find_excess(4).run is runs[3]
     slots.park(runs[3])
     assert slots.find_excess(1) is None
 
@@ -182,7 +182,84 @@ def test_longest_turn_parks_first_and_longest_wait_last(clock):
 def test_only_slot_is_given_up_by_a_wait_for_a_limit_but_not_by_a_backoff(clock, is_for_limit):
     slots, run = HeldSlots(), Mock()
     slots.set_held(run, Hold(True, 0, clock.now(), is_for_limit))
-    assert (slots.find_excess(1), slots.find_excess(2)) == (run if is_for_limit else None, None)
+    assert (bool(slots.find_excess(1)), slots.find_excess(2)) == (is_for_limit, None)
+
+
+FAIR = Limits(partition=Partition(column="input", key="tenant"), fair=True)
+
+
+@pytest.mark.parametrize(
+    ("slots", "is_working", "limits", "has_turn", "parks_for"),
+    [
+        (1, False, Limits(), False, [-1]),
+        (1, False, FAIR, True, [-1]),
+        (1, False, FAIR, False, [-1, 0]),
+        (2, True, Limits(), False, [-1]),
+        (2, False, Limits(), False, [-1, 0, 1]),
+    ],
+)
+def test_only_slot_or_working_job_gives_way_only_to_one_that_outranks_it(
+    make_child, slots, is_working, limits, has_turn, parks_for
+):
+    def wait():
+        with held.hold(current_run.get(), hold) as request:
+            eventually(lambda: request.done() or release.is_set())
+            parked.append(request.done())
+        release.wait(60)
+
+    worker = make_child(wait, queues={"default": QueueOptions(limit=slots, limits=limits)})
+    held, release, parked = worker.bench.services.held_slots, threading.Event(), []
+    hold = Hold(
+        True, 0, worker.bench.clock.now(), is_for_limit=True, is_working=is_working, has_turn=has_turn
+    )
+    worker.bench.define(lambda: None, "other")
+    for _ in range(slots):
+        worker.add()
+    worker.start()
+    eventually(lambda: len(held._held) == slots)
+    for priority in (1, 0, -1):
+        worker.add(kind="other", priority=priority)
+        if priority in parks_for:
+            eventually(lambda: parked)
+            break
+        worker.wait_for_claim_loop()
+        assert len(held._held) == slots
+    release.set()
+    assert parked[0]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_hold_tells_whether_other_steps_are_running(make_child, is_nested):
+    fetch = step(name="fetch", rate="crm", wait_in_place=6000)(asyncio.sleep)
+
+    async def fetch_twice():
+        await fetch(0)
+        await fetch(0)
+
+    async def main():
+        if is_nested:
+            await step(name="outer")(fetch_twice)()
+        else:
+            await asyncio.gather(fetch_twice(), step(name="slow")(asyncio.sleep)(60))
+
+    worker = make_child(main, rates=RATES)
+    worker.add()
+    worker.start()
+    [hold] = eventually(lambda: list(worker.bench.services.held_slots._held.values()))
+    assert hold.is_working != is_nested
+
+
+def test_queue_has_a_slot_for_each_key_until_more_are_busy_at_once(clock):
+    def park(key, queue="default"):
+        return slots.has_slot_for_key(
+            queue, key, slots=2, until=clock.now() + timedelta(seconds=1), now=clock.now()
+        )
+
+    slots = HeldSlots()
+    assert [park(key) for key in "abacda"] == [True, True, True, False, False, False]
+    assert park("a", "other")
+    clock.advance(1)
+    assert park("b")
 
 
 @pytest.mark.slow

@@ -18,7 +18,8 @@ from tests.behaviour.simulation.virtual_time import VirtualTime
 pytestmark = [pytest.mark.slow, pytest.mark.every_case]
 
 #: Without a worker, seed 4 has no due rows. Seed 50 has standing work, and seed 104 an import in a single slot.
-QUICK_SEEDS, FULL_SEEDS = (4, 50, 104), 30
+#: In seed 125, gathers of slow calls give way to an urgent job.
+QUICK_SEEDS, FULL_SEEDS = (4, 50, 104, 125), 30
 
 
 def list_seeds():

@@ -18,7 +18,7 @@ from django_belay.engine.supervisor import waker
 from django_belay.exceptions import Contended, StorageError
 from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
-from django_belay.records.step_limits import StepLimit
+from django_belay.records.step_limits import StepLimit, get_ticket_key, make_ticket
 from django_belay.records.step_lines import get_scope
 from django_belay.storage.base import (
     Claimed,
@@ -209,10 +209,14 @@ def test_woken_job_adds_nothing_to_the_delay_of_its_queue(site):
         assert [to_ms(job.ready_at) for job in woken] == [to_ms(due_at) - 1] * 2
 
 
-@pytest.mark.parametrize(("rate_key", "order"), [(None, ["loop", "other"]), ("name", ["other", "loop"])])
-def test_job_that_has_had_a_turn_keeps_its_place_unless_the_limit_is_per_key(site, rate_key, order):
+@pytest.mark.parametrize(
+    ("rate_key", "slots", "first"), [(None, 1, "loop"), ("name", 2, "loop"), ("name", 1, "other")]
+)
+def test_job_that_has_had_a_turn_keeps_its_place_unless_keys_outnumber_slots(site, rate_key, slots, first):
     rates = {"own": (Rate(allowed=1, period_s=60, strict=True, per_key=bool(rate_key)),)}
-    bench = Workbench(site.store, site.clock, rates=rates)
+    bench = Workbench(site.store, site.clock, rates=rates, queues={"default": QueueOptions(limit=slots)})
+    now = site.clock.now()
+    bench.services.held_slots.has_slot_for_key("default", "another", slots=slots, until=now + CYCLE, now=now)
     call = step(name="call", rate="own", rate_key=rate_key)(lambda name: site.clock.advance(1) and None)
     bench.define(lambda name: [call(name), call(name)])
     for name in "loop", "other":
@@ -221,7 +225,28 @@ def test_job_that_has_had_a_turn_keeps_its_place_unless_the_limit_is_per_key(sit
     bench.run()
     site.clock.advance(CYCLE)
     waker.wake_due(bench.services)
-    assert [job.input["name"] for job in claim_in_order(site)] == order
+    assert next(claim_in_order(site)).input["name"] == first
+
+
+def test_retry_of_a_woken_job_does_not_go_first_again(site):
+    def fail(name):
+        site.calls.append(name)
+        raise ConnectionError
+
+    call = step(name="call", rate="api", wait_in_place=0)(fail)
+    site.bench.define(lambda name: call(name), "failing", backoff=[1])
+    site.bench.add("failing", input={"name": "failing"}, priority=5, max_attempts=5)
+    site.work()
+    site.clock.advance(CYCLE)
+    waker.wake_all(site.bench.services, ())
+    site.work()
+    urgent = make_ticket(1, site.clock.now())
+    site.store.take_step_unit(LIMIT, urgent, lifetime_s=0, now=site.clock.now())
+    site.clock.advance(CYCLE)
+    site.store.take_step_unit(LIMIT, urgent, lifetime_s=0, now=site.clock.now())
+    site.store.debit_counters([(LIMIT.ticket_bucket, get_ticket_key(urgent, 600), 600)], now=site.clock.now())
+    site.work()
+    assert site.calls == ["failing"]
 
 
 def test_only_the_first_job_of_a_line_is_due_when_there_is_room(site):

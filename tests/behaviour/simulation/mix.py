@@ -34,6 +34,10 @@ class Queue:
     outage: str | None
 
     @property
+    def usable_slots(self) -> int:
+        return self.connections or self.slots
+
+    @property
     def options(self) -> QueueOptions:
         partition = Partition(column="input", key="tenant") if self.is_fair else None
         limits = Limits(partition=partition, fair=self.is_fair, rate=self.rate)
@@ -47,7 +51,7 @@ class Mix:
     Attributes:
         keys: The number of keys of the limit, which belong to the tenants in turn.
         step_s: The time that a limited call takes. That of a gather can be longer than the period.
-        other_s: The time between the ends of two jobs of the standing work, while they have all slots.
+        other_s: The time in which the standing work lets the first job of its queue get a slot and a connection.
         retry_after_at: When the service pauses the limit, if it does.
     """
 

@@ -14,13 +14,11 @@ from django_belay.problems import rules
 from django_belay.problems.metrics import Metrics, QueueMetrics
 from django_belay.queues import QueueInfo
 from django_belay.testing import override_belay
-from tests.behaviour.simulation.mix import Queue
 from tests.behaviour.simulation.site import Caller, Site
 
 MIN_SHARE = 0.85
 #: A share of fewer periods would be dominated by the first and the last.
 MIN_PERIODS = 9
-SETTLING_S = 2
 
 
 def check_limits_hold(site: Site) -> Iterator[str]:
@@ -45,33 +43,15 @@ def _exceeds(times: Sequence[float], rate: Rate) -> bool:
 def check_allowance_is_used(site: Site) -> Iterator[str]:
     """While a waiter could get a slot, at least 85% of the allowance is used, whatever else is queued."""
     mix, period = site.mix, site.mix.rate.period_s
-    # The manual asks for a slot for each busy key, and other work may take half of a queue's slots.
-    if mix.keys > 1 and any(one.slots < mix.keys * (2 if one.standing else 1) for one in mix.queues):
-        return
-    # A job that gives up its slot first lets its running steps finish, and starts no calls meanwhile.
-    if mix.gathered_step_s > period and any(
-        one.shape == "gather" and _lacks_slots(one) for one in mix.queues
-    ):
-        return
-    # Connections are granted in the order of asking, so a woken job that has a slot can still be behind other work.
-    if any(one.connections and one.standing for one in mix.queues):
-        return
-    # The units of a queue that has just lost its worker are kept for it until its jobs are late.
-    is_lost = any(one.outage in ("stop", "crash") for one in mix.queues)
-    settling = (mix.outage[0], mix.outage[0] + period + SETTLING_S) if is_lost else (0, 0)
     for key, samples in site.demand.items():
         times, since, shares = site.calls[key], math.inf, []
         for at, is_wanted in samples:
-            since = min(since, at) if is_wanted and not settling[0] < at < settling[1] else math.inf
+            since = min(since, at) if is_wanted else math.inf
             if at - since >= period:
                 shares.append((bisect_right(times, at) - bisect_right(times, at - period)) / mix.rate.allowed)
         periods = len(shares) * (samples[1][0] - samples[0][0]) / period
         if periods >= MIN_PERIODS and (share := sum(shares) / len(shares)) < MIN_SHARE:
             yield f"Key {key} used {share:.0%} of its allowance."
-
-
-def _lacks_slots(queue: Queue) -> bool:
-    return queue.tenants + bool(queue.standing) > (queue.connections or queue.slots) // 2
 
 
 def check_newcomers_are_served(site: Site) -> Iterator[str]:

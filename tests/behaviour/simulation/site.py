@@ -20,6 +20,8 @@ from tests.behaviour.simulation.worker import Worker
 from tests.behaviour.workbench import Workbench
 
 URGENT = -10
+#: A woken job that hasn't started is late after this and a period, at the latest.
+LATE_S = 2
 
 
 @dataclass
@@ -85,7 +87,11 @@ class Site:
         self.pause_ends_at = 0.0
         self.workers: dict[str, Worker] = {}
         self._all_workers: list[Worker] = []
-        self._connections = {one.name: Connections(one.connections or one.slots) for one in mix.queues}
+        self._connections = {one.name: Connections(one.usable_slots) for one in mix.queues}
+        self._slow_until: defaultdict[str, dict[int, float]] = defaultdict(dict)  # By queue and caller.
+        self._active_at: defaultdict[str, float] = defaultdict(
+            float
+        )  # A queue's last outage or end of a run.
         self._is_over = False
         self._bench = Workbench(storage, loop)  # type: ignore[arg-type]
         self._define_jobs()
@@ -124,8 +130,12 @@ class Site:
         if self.loop.errors:
             raise self.loop.errors[0]
 
-    def is_served(self, queue: Queue) -> bool:
-        return self.workers[queue.name].is_up and queue.name not in self.paused
+    def can_get_slot(self, queue: Queue) -> bool:
+        """Return whether a queue is served, and has a slot for each of its keys that no slow call is using."""
+        keys = {one.key for one in self.callers if one.queue is queue and one.left > 0}
+        in_use = sum(until > self.loop.time() for until in self._slow_until[queue.name].values())
+        is_served = self.workers[queue.name].is_up and queue.name not in self.paused
+        return is_served and queue.usable_slots - in_use >= len(keys)
 
     def _count_running(self) -> int:
         return sum(len(worker.runs) for worker in self._all_workers)
@@ -144,6 +154,8 @@ class Site:
         @step(name="acall", **options)
         async def acall(caller: int, key: int, number: int) -> None:
             self._note_call(caller)
+            if mix.gathered_step_s > mix.rate.period_s:
+                self._slow_until[self.callers[caller].queue.name][caller] = loop.time() + mix.gathered_step_s
             await asyncio.sleep(mix.gathered_step_s)
 
         def in_a_loop(tenant: int, caller: int, key: int, count: int) -> None:
@@ -160,7 +172,8 @@ class Site:
         def other(tenant: int, queue: str) -> None:
             while not self._connect():
                 loop.sleep(0.02)
-            loop.sleep(mix.other_s * mix.queues[0].slots)
+            own = mix.queues[0]  # A job gets a slot, and then waits behind the others that lack a connection.
+            loop.sleep(mix.other_s * own.usable_slots / (own.slots - own.usable_slots + 1))
             self._add_other(queue)
 
         for kind, function in ("single", in_a_loop), ("loop", in_a_loop), ("gather", in_a_gather):
@@ -229,6 +242,7 @@ class Site:
 
     def _note_finish(self, run: Run) -> None:
         self._connections[run.job.queue].holders.discard(run)
+        self._active_at[run.job.queue] = self.loop.time()
 
     def _poke(self) -> None:
         for worker in self.workers.values():
@@ -244,6 +258,7 @@ class Site:
             self.paused.add(queue.name)
             self._apply_pauses()
         else:
+            self._active_at[queue.name] = self.loop.time()
             self.interrupted += len(self.workers[queue.name].runs) * (queue.outage == "crash")
             self.workers[queue.name].stop(crash=queue.outage == "crash")
 
@@ -263,12 +278,19 @@ class Site:
         self.storage.debit_counters([(limit.pause_bucket, until, 1) for limit in limits], now=now)
 
     def _note_demand(self) -> None:
-        """Note whether jobs that could get a slot are waiting for at least a period's units of each key."""
+        """Note whether the waiters that have the turn could get a slot, and want at least a period's units of each key.
+
+        A queue that can't offer a slot has its turns until its woken jobs are late, since it may only be slow to claim.
+        """
         if self._is_over:
             return
         now, wanted = self.loop.time(), Counter[int]()
+        queues = {queue.name for queue in self.mix.queues if self.can_get_slot(queue)}
+        blocked = {queue.name for queue in self.mix.queues} - queues - self.paused
+        if any(now < self._active_at[name] + self.mix.rate.period_s + LATE_S for name in blocked):
+            queues.clear()
         for caller in self.callers:
-            if caller.asked_at is not None and self.is_served(caller.queue):
+            if caller.asked_at is not None and caller.queue.name in queues:
                 wanted[caller.key] += max(caller.left, 0)
         for key in range(self.mix.keys):
             self.demand[key].append((now, wanted[key] >= self.mix.rate.allowed and now > self.pause_ends_at))

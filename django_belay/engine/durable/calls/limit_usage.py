@@ -78,7 +78,7 @@ class Usage:
         since: When the job first parked for its next unit, which gives it its place in the line.
         until: The time to resume that was last recorded for that wait.
         pending_park: Set from when a call tries to park until the calls ask again.
-        keeps_place: Whether the job returns to the place in its queue from which it was claimed.
+        has_called: Whether the run has taken a unit.
         front: The parked jobs that were next when the run last looked.
     """
 
@@ -89,7 +89,7 @@ class Usage:
     since: datetime | None = None
     until: datetime | None = None
     pending_park: PendingPark | None = None
-    keeps_place: bool = True
+    has_called: bool = False
     front: Sequence[step_lines.WaiterName] | None = None
     thread_lock: threading.Lock = field(default_factory=threading.Lock)
     task_locks: defaultdict[object, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
@@ -98,13 +98,12 @@ class Usage:
     def has_grant(self) -> bool:
         return self.stage in (Stage.WOKEN, Stage.GRANTED)
 
-    def note_unit(self, limit: StepLimit) -> None:
+    def note_unit(self) -> None:
         self.served += 1
+        self.has_called = True
         self.since = self.until = None
         if self.stage is Stage.WOKEN:
             self.stage = Stage.GRANTED
-        # There can be more keys than slots. If each job kept its place, the first would never let the others start.
-        self.keeps_place = not limit.is_per_key
 
     def begin_park(self, park: PendingPark) -> None:
         self.stage, self.pending_park, self.served = Stage.NEW, park, 0
@@ -143,7 +142,8 @@ class Throttles:
         awaited = {ready_at, *(wait.deadline for wait in attempt.parked_on)}
         for usage in list(self.usage.values()):
             if ready_at and (park := usage.pending_park) and park.until in awaited:
-                place = (job.ready_at or job.inserted_at) if usage.keeps_place else None
+                must_alternate = usage.has_called and _has_too_many_keys(attempt, park.limit)
+                place = None if must_alternate else job.ready_at or job.inserted_at
                 waiter = step_lines.build_waiter(ready_at, job.leased_by, park.units, place)
                 join = partial(attempt.services.storage.join_step_line, ticket=park.ticket)
                 with attempt.run.engine():
@@ -161,3 +161,20 @@ class Throttles:
         """Return for how long only calls outside a step have waited, which must not extend its timeout."""
         nested = self._nested_waits.get(step)
         return self._all_waits.elapsed_s - (nested.elapsed_s if nested else 0.0)
+
+
+def _has_too_many_keys(attempt: Attempt, limit: StepLimit) -> bool:
+    """Return whether more keys have parked within a period than the job's queue has slots in this process.
+
+    If their jobs all kept their places, the first would fill the slots and never let the others start.
+    """
+    if not limit.is_per_key:
+        return False
+    services, queue, now = attempt.services, attempt.run.job.queue, attempt.services.clock.now()
+    served = services.queues.served.get(queue)
+    slots = min(served.limit, served.limits.queue_limit or served.limit) if served else 0
+    slots = min(slots, services.options.concurrency)
+    with attempt.run.engine():
+        return not services.held_slots.has_slot_for_key(
+            queue, limit.identity, slots=slots, until=now + limit.cycle, now=now
+        )

@@ -43,7 +43,7 @@ from django_belay.records.step_limits import (
     get_ticket_time,
     make_ticket,
 )
-from django_belay.records.step_lines import LEAD, WaiterName, WakeUp
+from django_belay.records.step_lines import LEAD, SEARCH_INTERVAL, WaiterName, WakeUp
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
@@ -164,7 +164,7 @@ class Throttle:
         signal: Any = self._attempt.steps.retry(
             partial(storage.find_signal, [job_scope(self._job.id)], IN_LINE)
         )
-        wake_up = WakeUp.read(self._job.id, signal.payload) if signal else None
+        wake_up = WakeUp.read(self._job, signal.payload) if signal else None
         if wake_up is None or wake_up.woken_by != self._limit.identity:
             self._usage.stage = Stage.NEW
             return
@@ -192,7 +192,7 @@ class Throttle:
         self._replaced_ticket = 0
         if refusal is None:
             self._counted_at, self._recount = now, None
-            self._usage.note_unit(self._limit)
+            self._usage.note_unit()
         return refusal
 
     def _make_ticket(self) -> int:
@@ -251,8 +251,21 @@ class Throttle:
         if choice is Choice.WAIT and (ticket := self._make_ticket()) != self._ticket:
             self._replaced_ticket, self._ticket = self._ticket, ticket
             return None
-        hold = Hold(choice is Choice.WAIT, usage.served, get_ticket_time(self._ticket), is_for_limit=True)
-        return StepWait(self._attempt, min(refusal.find_room(self._limit, 1, now), now + RENEWAL), hold)
+        hold = Hold(
+            can_park=choice is Choice.WAIT,
+            served=usage.served,
+            since=get_ticket_time(self._ticket),
+            is_for_limit=True,
+            is_working=self._has_other_running_steps(),
+            has_turn=usage.served < self._count_grant_units(),
+        )
+        until = now + (SEARCH_INTERVAL if hold.is_working else RENEWAL)  # Those steps may soon finish.
+        return StepWait(self._attempt, min(refusal.find_room(self._limit, 1, now), until), hold)
+
+    def _has_other_running_steps(self) -> bool:
+        """Return whether a step is running that neither encloses this call nor waits for a limit."""
+        waiting = [usage.waiting for usage in list(self._throttles.usage.values())]
+        return bool(set(self._attempt.run.running_steps).difference(self._parents, *waiting))
 
     def _read_front(self) -> list[WaiterName]:
         """Return the next parked job of each queue that isn't paused. This blocks."""
@@ -281,13 +294,14 @@ class Throttle:
         is_next = usage.since is None and usage.front == []
         since = usage.since = usage.since or self._asked_at
         refusal = self._refusal if is_next else self._refusal.without_tickets()
-        room_at = max(refusal.find_room(self._limit, 1, now), now + RENEWAL)
+        room_at = refusal.find_room(self._limit, 1, now)
+        earliest = max(room_at, now + RENEWAL)
         # A job that comes from a sleep or a signal may make only one call before its next wait.
         units = self._count_grant_units() if usage.served or usage.has_grant else 1
         with self._attempt.run.engine():
-            if usage.until is None or usage.until <= room_at:
+            if usage.until is None or usage.until <= earliest:
                 fallback = FIRST_FALLBACK if now - since < FIRST_FALLBACK else LATER_FALLBACK
-                until = self._book(room_at, units) or (room_at if is_next else room_at + fallback)
+                until = self._book(earliest, units) or (earliest if is_next else earliest + fallback)
                 usage.until = from_ms(to_ms(until))
                 self._record_wait(since, usage.until)
             if self._attempt.root.live_tasks:  # Joining the line would delete the ticket too late.
@@ -315,25 +329,26 @@ class Throttle:
         If they asked any sooner, a job with many tasks would never be idle for long enough to park.
         """
         now = self._services.clock.now()
-        if park.retry_at is None:
-            # A running step may need one of those calls. Ask before the coordinator gives up on it.
-            is_overdue = now - park.began_at > timedelta(seconds=GRACE_S / 2)
-            if is_overdue or not self._must_still_park(park, now):
-                park.retry_at = max(park.room_at, now + RENEWAL)
+        if park.retry_at is None and (delay := self._find_retry_delay(park, now)) is not None:
+            park.retry_at = max(park.room_at, now + delay)
         return park.retry_at
 
-    def _must_still_park(self, park: PendingPark, now: datetime) -> bool:
-        """Return whether the job is still on its way to parking, because another job needs its slot or units."""
+    def _find_retry_delay(self, park: PendingPark, now: datetime) -> timedelta | None:
+        """Return how much time the job gets to park, or ``None`` while another job needs its slot or units."""
         usage = self._usage
+        if now - park.began_at > timedelta(seconds=GRACE_S / 2):
+            return RENEWAL  # A running step may need one of the calls. Ask before the coordinator gives up on it.
         if usage.waiting:
-            return True
+            return None
         if park.was_asked:
-            return not self._attempt.was_kept_busy()
+            return RENEWAL if self._attempt.was_kept_busy() else None
         if usage.calls.isdisjoint(list(self._attempt.run.running_steps)):
-            return False
-        if now - park.looked_at >= RENEWAL:
+            return RENEWAL
+        if now - park.looked_at >= SEARCH_INTERVAL:
             usage.front, park.looked_at = self._read_front(), now
-        return bool(usage.front)
+        return (
+            None if usage.front else timedelta(0)
+        )  # Its calls keep it running, and nobody is left to give way to.
 
     def _get_waiter_name(self, since: datetime) -> str:
         """Return the job's name in the line. One that was woken in vain, as by a pause, keeps its tenant's turn."""

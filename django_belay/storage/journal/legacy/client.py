@@ -162,6 +162,12 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return None
 
+    def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
+        try:
+            return super().find_first_priority(queue, now=now)
+        except UnknownOperation:
+            return None
+
     def count_unwoken_jobs(
         self, signatures: Mapping[str, str], *, now: datetime
     ) -> list[tuple[str, str, int, datetime]]:

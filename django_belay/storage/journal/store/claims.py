@@ -242,6 +242,11 @@ class ClaimOperations(Operations):
         )
 
     @locked
+    def find_first_priority(self, txn: Transaction, queue: str, *, now: datetime) -> int | None:
+        ready = txn.indexes.ready_queues.get(queue)
+        return None if ready is None else ready.find_first_priority(txn.now_ms)
+
+    @locked
     def find_claimed(self, txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
         known = {(round_.leased_by, ceil_ms(round_.lease_until)) for round_ in rounds}
         rows = (txn.indexes.open[job_id] for ids in txn.indexes.running.values() for job_id in ids)

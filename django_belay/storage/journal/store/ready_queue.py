@@ -66,8 +66,13 @@ class ReadyQueue:
 
     def has_due(self, now_ms: int) -> bool:
         """Return whether any job can be claimed now."""
+        return self.find_first_priority(now_ms) is not None
+
+    def find_first_priority(self, now_ms: int) -> int | None:
+        """Return the priority of the first job that can be claimed now."""
         self._collect_due(now_ms)
-        return self._peek(now_ms) is not None
+        row = self._peek(now_ms)
+        return None if row is None else row["priority"]
 
     def list_due(self, now_ms: int) -> list[Row]:
         """Return the jobs that can be claimed now, without reading those that are due later."""
