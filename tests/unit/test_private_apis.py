@@ -67,6 +67,15 @@ INTROSPECTING_MODULES = {
     "testing/_isolation.py",
     "testing/_variables.py",
 }
+#: The code that guesses what a program means, by module and name. Programs depend on these guesses, so they stay, but
+#: they must not gain cases. This list may only shrink too.
+GUESSES = {
+    "_api/saved_models.py:is_in_save": "looks for a frame by its name",
+    "engine/durable/arguments/change_tracking.py:read_saved": "recognizes trackers by their dictionary keys",
+    "engine/durable/calls/keys.py:asks_on_loop": "makes a job's history depend on what its process has run before",
+    "engine/durable/cleanup/cleanup_code.py:is_in_except": "recognizes an error handler by its source",
+    "engine/durable/context/log_text.py:render": "detects redaction by formatting twice",
+}
 #: The attributes and functions that inspect. Formatting a stack or tuning the collector does not count.
 INTROSPECTION = re.compile(
     r"""
@@ -172,6 +181,13 @@ def test_only_the_listed_modules_inspect_code_frames_or_the_collector(sources: d
     new, stale = sorted(found - INTROSPECTING_MODULES), sorted(INTROSPECTING_MODULES - found)
     assert not new, f"Do without introspection in these modules, or move it to _compat/: {new}"
     assert not stale, f"Remove these modules from INTROSPECTING_MODULES: {stale}"
+
+
+@pytest.mark.parametrize("guess", GUESSES)
+def test_listed_guess_exists(guess: str) -> None:
+    file, name = guess.split(":")
+    source = (PACKAGE / file).read_text(encoding="utf-8")
+    assert re.search(rf"^(def )?{name}\b", source, re.MULTILINE), f"Remove {guess} from GUESSES."
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,19 @@ a connection or transaction, and ``shared/`` has what several folders use. Names
 give only the name.
 
 The header of each file gives its name, the wire contract sections it implements and the indexes it uses.
-Files that start with an underscore are fragments, which statements include. Two idioms control the query planner:
+Files that start with an underscore are fragments, which statements include.
+
+A statement may be planned while its table is empty, and run when it has millions of rows. These idioms keep the plan
+independent of the statistics:
 
 - ``(SELECT parameter)`` hides a value from the planner, so a prepared statement reuses its generic plan.
 - ``column || ''`` prevents the planner from using an index for that condition.
+- ``generate_series(1, (SELECT 1))`` in ``FROM`` has one row, but the planner expects 1,000. A sort then looks costly,
+  so the planner reads an index in order and stops early.
+- ``LIMIT (SELECT NULL::int)`` limits nothing, but the planner expects it to keep a tenth of the rows. It then prefers an
+  index scan to a sort, and lookups by key to a scan of the table.
+- ``j.ctid = c.tid`` goes straight to a row that the statement has already found. With a join on ``id``, the planner
+  could scan the whole primary key. An update by ``ctid`` also skips a row that changed after the statement began.
 """
 
 from __future__ import annotations

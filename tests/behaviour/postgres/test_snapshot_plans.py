@@ -3,6 +3,15 @@
 Every statement in ``sql/`` runs twice: for a job and keys without a history, and for ones whose earlier jobs have
 finished. A new statement is included automatically. Its parameters get the value for their name in
 ``make_values()``, or else the default for their type, so give a value to each parameter that chooses rows.
+
+If a statement fails, try these in order:
+
+1. Check its values in ``make_values()`` and ``OVERRIDES``. A default may select far more rows than a real call does.
+2. Give its index scan a start: an exact key, or a lower bound such as a time or the position of the last scan. An index
+   keeps the entries of dead rows, and a scan from its beginning reads them all.
+3. If PostgreSQL chooses another index or sorts, use an idiom from ``django_belay/storage/postgres/statements.py``.
+4. If the result depends on reading every entry, add the statement to ``READS_OWN_HISTORY`` with the reason. Use
+   ``READS_ALL_HISTORY`` only for a statement that doesn't run for each job.
 """
 
 from __future__ import annotations
@@ -274,7 +283,10 @@ def count_dead_rows(session: PoolSession, name: str, params: dict[str, Any]) -> 
 @pytest.mark.parametrize("name", [name for name in list_planned_statements() if name not in NOT_CHECKED])
 def test_statement_reads_few_dead_rows(session: PoolSession, name: str) -> None:
     new, old = (count_dead_rows(session, name, make_params(name, job_id)) for job_id in (NEW, OLD))
-    message = f"{name} read {new} dead rows for a new job or key, and {old} for an old one."
+    message = (
+        f"{name} read {new} dead rows for a new job or key, and {old} for an old one. "
+        "This module's docstring lists the fixes."
+    )
     assert (new > MAX_DEAD_ROWS) == (name in READS_ALL_HISTORY), message
     assert old <= MAX_DEAD_ROWS or name in READS_ALL_HISTORY | READS_OWN_HISTORY, message
 
