@@ -28,16 +28,17 @@ class RetentionPolicy:
 
     periods: Mapping[State, timedelta | None] = field(default_factory=dict)
 
+    def get_period(self, state: State) -> timedelta | None:
+        """Return how long the jobs in a state are kept, or ``None`` if they never expire."""
+        return self.periods.get(state) if is_terminal(state) else None
+
     def list_expiring(self) -> list[tuple[State, timedelta]]:
         """Return the states whose jobs expire, with their periods, in the order in which to prune them.
 
         Succeeded jobs come last, because some are only needed by a failed or cancelled job that has expired too.
         """
-        expiring = [
-            (state, period)
-            for state, period in self.periods.items()
-            if period is not None and is_terminal(state)
-        ]
+        periods = ((state, self.get_period(state)) for state in self.periods)
+        expiring = [(state, period) for state, period in periods if period is not None]
         return sorted(expiring, key=lambda item: item[0] == "succeeded")
 
     def get_longest_period(self) -> timedelta | None:

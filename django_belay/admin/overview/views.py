@@ -128,10 +128,9 @@ def _link_url(item: Link) -> str:
 
 def _reporting_window() -> timedelta:
     """Return the reporting window, which is one hour or the retention period if that is shorter."""
-    retention = conf.get().retention
-    return min(
-        HOUR, *(max(retention.get(state) or HOUR, timedelta(minutes=1)) for state in ("succeeded", "failed"))
-    )
+    policy = conf.get().retention_policy
+    shortest = min(HOUR, policy.get_period("succeeded") or HOUR, policy.get_period("failed") or HOUR)
+    return max(shortest, timedelta(minutes=1))
 
 
 def _heading(problems: Sequence[Problem]) -> str:

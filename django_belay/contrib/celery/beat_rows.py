@@ -85,7 +85,7 @@ def was_enqueued_by_import(
         return False
     if storage.find_by_unique_key(get_import_key(task)) is not None:
         return True
-    kept_for, run_at = conf.get().retention.get("succeeded"), get_clocked_time(task)
+    kept_for, run_at = conf.get().retention_policy.get_period("succeeded"), get_clocked_time(task)
     if kept_for is None or not to_aware(task.date_changed) < run_at < datetime.now(UTC) - kept_for:
         return False
     if not (is_first_host or any(map(_is_imported, stored))):

@@ -183,7 +183,7 @@ def _find_met_options(app: Celery) -> Iterator[str]:
         "result_chord_expires": config.signal_ttl_s,
         "result_failure_expires": config.signal_ttl_s,
     }
-    if config.retention.get("succeeded") == config.signal_ttl:
+    if config.retention_policy.get_period("succeeded") == config.signal_ttl:
         values["result_expires"] = config.signal_ttl_s
     for name, value in values.items():
         configured = app.conf.get(name)

@@ -45,12 +45,12 @@ class Pruner:
             return
         self._standby_until = now + STANDBY_INTERVAL
         storage, options = self._services.storage, self._services.options
-        self.growing_lag = max(
-            filter(None, (self._check_lag(one, now) for one in options.retention)), default=None
-        )
+        expiring = options.retention_policy.list_expiring()
+        lags = [self._check_lag(state, period, now) for state, period in expiring]
+        self.growing_lag = max(filter(None, lags), default=None)
         self._pending = {
             f"{state} jobs": partial(storage.prune_jobs, {state: period}, now=now, limit=PRUNE_BATCH)
-            for state, period in options.retention_policy.list_expiring()
+            for state, period in expiring
         }
         self._pending |= {
             "signals": lambda: storage.prune_signals(older_than=now - options.signal_ttl, limit=PRUNE_BATCH),
@@ -73,17 +73,14 @@ class Pruner:
             self._pending[name] = prune
         return count
 
-    def _check_lag(self, state: State, now: datetime) -> timedelta | None:
+    def _check_lag(self, state: State, period: timedelta, now: datetime) -> timedelta | None:
         """Sample the lag of a state whose pruning is still under way, and return it if it keeps growing.
 
         A large lag is no problem while it shrinks, and an outage makes it grow in only one period.
         """
-        position, period = (
-            self._services.storage.get_prune_position(state),
-            self._services.options.retention[state],
-        )
+        position = self._services.storage.get_prune_position(state)
         samples = self._lags.setdefault(state, [])
-        if position is None or period is None or f"{state} jobs" not in self._pending:
+        if position is None or f"{state} jobs" not in self._pending:
             samples.clear()
         elif not samples or now - samples[-1][0] >= LAG_PERIOD:
             samples[:] = [*samples[-2:], (now, now - period - position)]
