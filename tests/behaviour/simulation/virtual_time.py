@@ -11,6 +11,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
 from datetime import datetime, timedelta
+from importlib import import_module
+from pkgutil import walk_packages
 from types import SimpleNamespace
 from typing import Any
 
@@ -55,6 +57,11 @@ class VirtualTime(asyncio.SelectorEventLoop):
                 self.time() + 2**28
             )  # Dataclasses keep the real clock as a default, whose times must be past.
 
+        durable = import_module("django_belay.engine.durable")
+        for found in walk_packages(
+            durable.__path__, f"{durable.__name__}."
+        ):  # The first step would import them.
+            import_module(found.name)
         module = SimpleNamespace(**{**vars(time), "monotonic": monotonic})
         for name, engine in list(sys.modules.items()):
             if name.startswith("django_belay.engine."):
