@@ -109,7 +109,7 @@ class LineState:
         front: For each queue, the waiter that the last search would have woken next. If there was none, the first
             job that has joined since.
         queue: The queue that had the last turn.
-        cursors: The last turn of each level and the queue position of each priority. They share a field because
+        cursors: The last turn of each level and the empty range of each priority. They share a field because
             1.3 rejects new ones, so use their methods.
         watched: The woken jobs that have yet to be seen starting. See ``storage.base.late_jobs``.
     """
@@ -144,12 +144,13 @@ class LineState:
     def set_last_turn(self, name: WaiterName) -> None:
         self.cursors[name.level] = name.group
 
-    def get_queue_position(self, priority: str, default_ms: int) -> int:
-        """Return the time that was last found to precede the due jobs of a priority."""
-        return int(self.cursors.get(priority, default_ms))
+    def get_empty_range(self, priority: str, place_ms: int) -> tuple[int, int]:
+        """Return a range of times in which a priority has no due jobs but woken ones. It starts before a place."""
+        start, _, end = self.cursors.get(priority, "").partition(":")
+        return (int(start), int(end)) if end and int(start) < place_ms else (place_ms - 1, place_ms - 1)
 
-    def set_queue_position(self, priority: str, position_ms: int) -> None:
-        self.cursors[priority] = str(position_ms)
+    def set_empty_range(self, priority: str, start_ms: int, end_ms: int) -> None:
+        self.cursors[priority] = f"{start_ms}:{end_ms}"
 
     def drop_unused_cursors(self) -> None:
         """Forget the levels and priorities that come before all waiters of their queue."""

@@ -245,10 +245,10 @@ class Search(_Walk):
         for waiter in sorted(woken, key=lambda one: one.place_ms):
             priority, job = waiter.name.priority, waiter.job
             if priority not in positions:
-                after_ms = self.state.get_queue_position(priority, waiter.place_ms - 1)
+                start_ms, after_ms = self.state.get_empty_range(priority, waiter.place_ms)
                 first = self._reader.find_first_due(job.queue, job.priority, after_ms=after_ms, now=self._now)
                 positions[priority] = to_ms(self._now) if first is None else first - 1
-                self.state.set_queue_position(priority, positions[priority])
+                self.state.set_empty_range(priority, start_ms, positions[priority])
         return positions
 
     def _list_next_changes(self, free_at: datetime) -> Iterator[datetime]:

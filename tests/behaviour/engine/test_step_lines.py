@@ -196,6 +196,18 @@ def test_woken_job_keeps_its_place_behind_a_higher_priority(site):
     assert [job.input["name"] for job in claim_in_order(site)] == ["urgent", "woken", "woken", "later"]
 
 
+def test_woken_job_keeps_its_place_after_one_with_a_later_place(site):
+    start = site.clock.now()
+    recent = site.add("recent", 2)
+    site.add("old", 3, ready_at=start - timedelta(hours=2))
+    site.add("backlog", ready_at=start - timedelta(hours=1), queues=[])
+    for _ in range(2):
+        site.clock.advance(CYCLE)
+        waker.wake_due(site.bench.services)
+        site.control(Cancel(), recent)
+    assert next(claim_in_order(site)).input["name"] == "old"
+
+
 def test_woken_job_adds_nothing_to_the_delay_of_its_queue(site):
     site.add("first")
     site.add("woken", 6)
