@@ -18,7 +18,8 @@ def is_sensitive(function: Callable[..., Any], name: str) -> bool:
 
 
 def _iter_marks(function: Any) -> Iterator[Any]:
-    frames = [frame for frame, _ in walk_stack(inspect.currentframe())]
+    # A frame that held itself would keep the variables of all its callers until the next garbage collection.
+    frames = [frame for frame, _ in walk_stack(inspect.currentframe())][1:]
     functions = [frame.f_locals.get(_WRAPPER) for frame in frames if frame.f_code.co_name == _WRAPPER]
     while inspect.isroutine(function):
         functions.append(function)

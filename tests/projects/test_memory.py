@@ -114,6 +114,35 @@ JOBS = """
             pass
         ctx.sleep("nap", 3600)
 
+    @step(max_attempts=3, backoff=[0], wait_in_place=5)
+    async def aretried_convert(name: str) -> None:
+        await sync_to_async(fail)(Image(name))
+
+    async def skip_and_stay(ctx, call):
+        for _ in range(2):
+            try:
+                await call(ctx.kind)
+            except ValueError:
+                pass
+        await ctx.step("next", str)
+        while not Path("checked").exists():
+            await asyncio.sleep(0.05)
+
+    @case
+    async def async_retries_and_stays(ctx): await skip_and_stay(ctx, aretried_convert)
+
+    @case
+    async def async_task_fails_and_stays(ctx):
+        await skip_and_stay(ctx, lambda name: asyncio.gather(aconvert(name), return_exceptions=True))
+
+    @case
+    async def async_catches_from_thread(ctx):
+        image = Image(ctx.kind)
+        try:
+            await ctx.step("convert", fail, Image(ctx.kind))
+        except ValueError:
+            pass
+
     @case
     def returns_nonsense(ctx): return Image(ctx.kind)
 
@@ -228,9 +257,8 @@ MIDDLEWARE = """
 )
 def test_local_variables_are_freed(project, settings, middleware):
     queues = {"default": 40, "chunks": 2, "items": 2}
-    project.create(
-        JOBS + MIDDLEWARE * bool(middleware), settings, QUEUES=queues, CONCURRENCY=40, MIDDLEWARE=middleware
-    )
+    options = {"QUEUES": queues, "CONCURRENCY": 40, "MIDDLEWARE": middleware, "JOB_LOGS": bool(middleware)}
+    project.create(JOBS + MIDDLEWARE * bool(middleware), settings, **options)
     kinds = project.python("for kind in CASES: kind.enqueue(); print(kind.kind)").split()
     project.start_worker()
 
@@ -239,6 +267,7 @@ def test_local_variables_are_freed(project, settings, middleware):
         return [kind for kind in kinds if not 0 < notes.count(f"made {kind}") == notes.count(f"freed {kind}")]
 
     eventually(lambda: not held(), timeout_s=90, what=lambda: f"{held()}\n{project.log()[-1500:]}")
+    project.write("checked", "")
 
 
 @pytest.mark.full
@@ -317,3 +346,46 @@ def test_tracebacks_stay_intact_for_code_that_needs_them(project):
     project.python("last.enqueue(); Path('finished').touch()")
     project.until(lambda: len(project.notes()) == 9)
     assert set(project.notes()) == {"done", "shared True", "received True", "logged True", "reader survived"}
+
+
+@pytest.mark.full
+def test_sentry_gets_the_variables_of_failed_steps(project):
+    jobs = """
+        import asyncio, sentry_sdk
+        from asgiref.sync import sync_to_async
+        from django_belay import step
+
+        def report(event, hint):
+            frames = event["exception"]["values"][-1]["stacktrace"]["frames"]
+            note(*[frame["vars"]["picture"] for frame in frames if frame["function"] == "load"])
+
+        sentry_sdk.get_client().options["before_send"] = report
+
+        def load(name):
+            picture = name
+            raise ValueError
+
+        retried = step(max_attempts=2, backoff=[0], wait_in_place=5)
+        convert = retried(load)
+
+        @retried
+        async def aconvert(name): await sync_to_async(load)(name)
+
+        @job(max_attempts=1)
+        def fails(): convert("failed")
+
+        @job(max_attempts=1)
+        async def async_fails(): await asyncio.gather(aconvert("async-failed"))
+
+        @job(max_attempts=1)
+        async def reports_later(ctx):
+            errors = await asyncio.gather(aconvert("kept"), aconvert("raised"), return_exceptions=True)
+            await ctx.step("next", str)
+            sentry_sdk.capture_exception(errors[0])
+            raise errors[1]
+    """
+    project.create(jobs, SENTRY, JOB_LOGS=True)
+    project.python("fails.enqueue(); async_fails.enqueue(); reports_later.enqueue()")
+    project.start_worker()
+    project.until(lambda: len(project.notes()) == 4)
+    assert set(project.notes()) == {"'failed'", "'async-failed'", "'kept'", "'raised'"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Generator, Hashable, Iterator
+from collections.abc import Callable, Collection, Generator, Hashable, Iterator
 from contextvars import ContextVar, Token
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,7 @@ from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.engine.caller.blocks import block
+from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.unawaited import Unawaited
 from django_belay.exceptions import Cancel
 from django_belay.records.step_history import Header, join_path
@@ -59,7 +60,7 @@ class RunningStep:
     attempt: int
     get_key: Callable[[], str]
     #: The exceptions that the steps inside this attempt have raised.
-    nested_errors: list[BaseException] = field(default_factory=list)
+    nested_errors: ErrorSet = field(default_factory=ErrorSet)
     options: JobOptions | None = None
 
     def create_info(self) -> StepInfo:
@@ -136,6 +137,16 @@ class CallSequence:
             sequence = reference()
             if sequence:
                 sequence._release()
+
+    def release_finished(self, tasks: Collection[object]) -> None:
+        """Release finished tasks, and so their exceptions, unless a task that one has created is still running."""
+        sequences = [sequence for reference in self.live_sequences.copy() if (sequence := reference())]
+        in_use = {outer.owner for one in sequences if one.owner in self.live_tasks for outer in one.chain()}
+        for sequence in sequences:
+            if sequence.owner in tasks and sequence.owner not in in_use:
+                sequence.owner = None
+        for unawaited in {id(one.unawaited): one.unawaited for one in (self, *sequences)}.values():
+            unawaited.forget_started()  # Each entry has its caller.
 
     def _release(self) -> None:
         self.owner = None

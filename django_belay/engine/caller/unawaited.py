@@ -26,6 +26,11 @@ class Unawaited(dict[Coroutine[Any, Any, Any], tuple[str, object]]):
                 if type(item) is not CoroutineType or self.pop(item, None) is None:
                     queue += gc.get_referents(item)
 
+    def forget_started(self) -> None:
+        for coroutine in list(self):
+            if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
+                self.pop(coroutine, None)
+
     def check(self, prefix: str = "") -> None:
         """Raise ``ConfigurationError`` for a call that has not started, unless its task was cancelled."""
         if not self:

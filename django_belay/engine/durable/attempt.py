@@ -10,12 +10,13 @@ from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
+from django_belay._compat import frames
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job, Step
 from django_belay.engine.caller.blocks import block
 from django_belay.engine.caller.current import current_attempt
-from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller, list_handled
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.limit_usage import Throttles
@@ -70,8 +71,8 @@ class Attempt:
     """
 
     __slots__ = (
-        "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "parked_on", "root",
+        "_calls", "_continuation", "_coordinators", "_failures", "_pinned_services", "_process_services",
+        "_tokens", "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "parked_on", "root",
         "run", "saved", "spawned_at", "started", "succeeded", "throttles", "variables",
     )  # fmt: skip
 
@@ -97,6 +98,7 @@ class Attempt:
         self._pinned_services: Services | None = None
         self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]
         self._coordinators: dict[asyncio.AbstractEventLoop, Coordinator] = {}
+        self._failures: list[BaseException] = []
 
     @property
     def services(self) -> Services:
@@ -219,6 +221,8 @@ class Attempt:
         current_sequence.reset(self._tokens[1])
         current_attempt.reset(self._tokens[0])
         del self._tokens
+        if self._failures:
+            self._release_failures(keep=frames.find_related([error]).values())
         self._continuation = None if error is None else find_continuation(error)
         if self._calls:
             self.calls.finish(None if self._continuation else error)
@@ -238,6 +242,7 @@ class Attempt:
     def close(self) -> None:
         """Forget the contexts, exceptions and tasks of a finished run, which refer back to it."""
         self.root.release_tasks()
+        self._failures = []
         self.contexts, self.parked_on, self._coordinators, self.variables = {}, (), {}, None
         if self._calls:
             self.calls.close()
@@ -286,6 +291,8 @@ class Attempt:
     def in_step(self, sequence: CallSequence, invocation: Invocation) -> Generator[None, None, None]:
         """Enter the sequence of a step's function."""
         calls = self.calls
+        if self._failures:
+            self._release_failures(keep=list_handled())
         try:
             self.run.running_steps[sequence.path] = None
             token = sequence.enter()
@@ -295,6 +302,8 @@ class Attempt:
                 current_sequence.reset(token)
         except BaseException as error:
             note_step(error, sequence.parents)
+            if isinstance(error, Exception):
+                self.release_later(error)
             log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
             if sequence.header is None and isinstance(error, Exception):
                 note_unrecorded_error(self.run, sequence.path)
@@ -306,6 +315,20 @@ class Attempt:
             self.run.running_steps.pop(sequence.path, None)
             calls.drop_deferred(sequence.path)
         calls.simulate_crash()
+
+    def release_later(self, error: BaseException) -> None:
+        """Let a step's exception be freed before the next step runs, although asgiref may put it in a cycle."""
+        if self.run.definition.is_async or frames.has_bridge_frames(error):
+            self._failures.append(error)
+
+    def _release_failures(self, keep: Collection[BaseException]) -> None:
+        """Break those cycles, except for the exceptions that are still being handled or raised."""
+        failures, self._failures = self._failures, []
+        for error in failures:
+            if any(error is other for other in keep):
+                self._failures.append(error)
+            else:
+                frames.clear_bridge_frames(error)
 
     def _keep_error(self, sequence: CallSequence, error: Exception) -> None:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""

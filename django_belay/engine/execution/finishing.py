@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import sys
 import time
-import traceback
 from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from django_belay._compat.frames import drop_tracebacks
 from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
@@ -112,7 +111,7 @@ class Finisher:
                 for result in failed:
                     _unreported.pop(id(result), None)
                 if not is_kept:
-                    _drop_tracebacks((result.error for result in failed), keep=_unreported.values())
+                    drop_tracebacks((result.error for result in failed), keep=_unreported.values())
 
     def _finish(self, run: Run, results: Sequence[AttemptResult], started: float) -> list[Ack]:
         run.end()
@@ -309,31 +308,3 @@ def _summarize_error(job: Job, outcome: Retried | Failed) -> str:
         return str(outcome.error.get("type", "unknown error"))
     first, *_ = format_error_entry(outcome.error).splitlines() or ["unknown error"]
     return clean_text(first, max_bytes=300)
-
-
-def _drop_tracebacks(errors: Iterable[BaseException | None], *, keep: Iterable[BaseException]) -> None:
-    """Remove the tracebacks of exceptions, including chained and grouped ones, and clear their frames.
-
-    This frees a run's local variables without waiting for the garbage collector. A frame that holds its own
-    exception, in a variable, a future or a task, forms a reference cycle. An exception that the job caught
-    earlier can hold the same frames through a cycle of its own.
-    """
-    related = _find_related(errors)
-    for key in related.keys() - _find_related(keep).keys():
-        for frame, _line in traceback.walk_tb(related[key].__traceback__):
-            # Only finished frames are tracked. Clearing a suspended one would close its coroutine.
-            if gc.is_tracked(frame):
-                frame.clear()
-                frame.f_locals  # noqa: B018 - Before Python 3.13, this refreshes a copy of the variables.
-        BaseException.with_traceback(related[key], None)
-
-
-def _find_related(errors: Iterable[BaseException | None]) -> dict[int, BaseException]:
-    pending, found = list(errors), {}
-    while pending:
-        error = pending.pop()
-        if error is not None and id(error) not in found:
-            found[id(error)] = error
-            pending += error.__cause__, error.__context__
-            pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    return found

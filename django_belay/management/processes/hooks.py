@@ -131,7 +131,7 @@ def _call_for(future: asyncio.Future[Any], function: Callable[[], Any]) -> None:
         resolve = partial(future.set_exception, error)
     with suppress(RuntimeError):  # The job has closed an event loop of its own.
         future.get_loop().call_soon_threadsafe(_resolve, future, resolve)
-    del future, resolve  # The exception's traceback refers to this frame.
+    del future, function, resolve  # A traceback refers to this frame, and each of these to its exception.
 
 
 def _resolve(future: asyncio.Future[Any], resolve: Callable[[], None]) -> None:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
 
 from django_belay.engine.caller.blocks import block
+from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.arguments.argument_checks import LostChange
@@ -74,6 +75,7 @@ class DeferredRecord:
     value: Any
     sequence: CallSequence
     other_tasks: Collection[object]
+    observer: object = field(default_factory=get_caller)
     observed_at: float = field(default_factory=monotonic)
 
     def precedes(self, sequence: CallSequence) -> bool:
@@ -146,9 +148,9 @@ class Calls:
         self.root = root
         self._stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
-        self.recorded_errors: list[BaseException] = []
-        self.final_errors: list[BaseException] = []
-        self.handler_calls: list[tuple[str, list[BaseException]]] = []
+        self.recorded_errors = ErrorSet()
+        self.final_errors = ErrorSet()
+        self.handler_calls: list[tuple[str, ErrorSet]] = []
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
@@ -328,9 +330,8 @@ class Calls:
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
-        self._deferred, self.caught, self.recorded_errors = {}, [], []
-        self.final_errors, self.handler_calls = [], []
-        self.effects = self.handled = None
+        self._deferred, self.caught = {}, []
+        self.effects = None
         self._stop = self._stop and LeaseLost()
         self.lost_changes.clear()
         self.undoable.clear()
@@ -477,6 +478,7 @@ class Calls:
         self._save_divergences()
         if self.caught:
             with self._run.engine(), self._lock:
+                observers = {record.observer for record in self.caught if record.error is not None}
                 while self.caught:
                     record = self.caught[0]
                     if record.header.observed:
@@ -484,13 +486,17 @@ class Calls:
                     self.steps.record(record.name, record.header.wrap(record.value))
                     error = self.caught.pop(0).error
                     if error is not None:
-                        self.recorded_errors.append(error)
+                        self.recorded_errors.add(error)
+                if finished := {task for task in observers if isinstance(task, asyncio.Task) and task.done()}:
+                    self.root.release_finished(
+                        finished - {one.sequence.owner for one in list(self._deferred)}
+                    )
 
     def is_recorded(self, error: BaseException) -> bool:
         """Return whether an exception is, contains or stands for one that the job has moved past."""
         if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
             return False
-        return bool(handlers.find_sources(self, error, [*self.recorded_errors, *self.final_errors]))
+        return bool(handlers.find_sources(self, error, self.recorded_errors, self.final_errors))
 
     def record_started(self, sequence: CallSequence) -> None:
         """Record the unfinished calls around a sequence, so that a different call cannot reuse their records."""

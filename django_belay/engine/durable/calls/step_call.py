@@ -28,6 +28,7 @@ from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
+from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import (
     CallSequence,
     RunningStep,
@@ -159,7 +160,7 @@ class StepCall:
         self._throttle = limit and Throttle(
             attempt, limit, name, outer.parents, self._policy.options.wait_in_place
         )
-        self._nested_errors: list[BaseException] = []
+        self._nested_errors = ErrorSet()
         if history.unreached:  # It has a key for every call and task of earlier runs.
             history.used.update([STARTED + name], (STARTED + sequence.path for sequence in outer.chain()))
             history.unreached.get(position, set()).discard(name)
@@ -248,7 +249,8 @@ class StepCall:
             raise
         except Exception as error:
             self._key.settle()
-            self._retry(error)
+            if until := self._retry(error):
+                raise _BackOff(until)  # noqa: B904
             raise
         finally:
             self._nested_errors.clear()
@@ -288,6 +290,7 @@ class StepCall:
             try:
                 return await self._perform_async(function)
             except _BackOff as backoff:
+                self._attempt.release_later(backoff)
                 decide = partial(self._may_wait_in_place, backoff.until)
                 may_wait = await self._attempt.coordinator.call(
                     decide, in_job_thread=self._policy.checks_repeatability
@@ -332,8 +335,9 @@ class StepCall:
         except (Exception, asyncio.CancelledError) as error:
             if self._key.is_unsettled:
                 await call(self._key.settle)
-            if isinstance(error, Exception):
-                await call(partial(self._retry, error))
+            # Raising this in the other thread would put the error in a reference cycle with a future.
+            if isinstance(error, Exception) and (until := await call(partial(self._retry, error))):
+                raise _BackOff(until)  # noqa: B904
             raise
         finally:
             self._nested_errors.clear()
@@ -628,7 +632,7 @@ class StepCall:
                 self._raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
             error = decode_exception(fields["error"])
-            self._calls.recorded_errors.append(error)
+            self._calls.recorded_errors.add(error)
             self._note_nested_error(error)
             raise error
         repeat = None if self._name in self._history.steps else self._find_repeat()
@@ -676,7 +680,7 @@ class StepCall:
 
     def _note_nested_error(self, error: Exception) -> None:
         if self._outer.step and self._services.options.step_defaults:
-            self._outer.step.nested_errors.append(error)
+            self._outer.step.nested_errors.add(error)
 
     def _note_failure(self, error: BaseException) -> None:
         """Keep a final failure or a cancellation, which is recorded only if the job moves past it."""
@@ -690,8 +694,8 @@ class StepCall:
             value = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}
         self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
 
-    def _retry(self, error: Exception) -> None:
-        """Record a failed attempt and back off, unless the failure is final."""
+    def _retry(self, error: Exception) -> datetime | None:
+        """Record a failed attempt and return when its backoff ends, unless the failure is final."""
         options, services = self._policy.options, self._services
         job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
         backoff = options.backoff or services.options.backoff
@@ -707,12 +711,12 @@ class StepCall:
         if declaration and not self._has_returned:
             undo.note_error(self._attempt, self._definition, self._header, declaration, error)
         if self._has_returned or self._calls.stop:
-            return
+            return None
         if not self._policy.allows_retry(error, job, self._outer, self._nested_errors):
-            return
+            return None
         handlers.check_retry(self._calls, error)
         if self._calls.is_recorded(error):
-            return
+            return None
         if self._definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
             self._key.refuse_if_withheld(f"needed another attempt of step {self._name!r}")
         now = services.clock.now()
@@ -742,7 +746,7 @@ class StepCall:
         self._attempt.failed_s += self._run.elapsed_s - self._attempt_started_s
         self._has_failed = self._owes_queue_units = True
         self._has_waited = False
-        raise _BackOff(until)
+        return until
 
     def _encode(self, value: Any) -> Any:
         try:

@@ -11,7 +11,9 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from django_belay._compat.frames import find_related
 from django_belay.contract.job import Job
+from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.outcomes import is_final
@@ -43,9 +45,7 @@ class RetryPolicy:
         self.has_default_attempts = "max_attempts" in defaults
         self.checks_repeatability = self.has_default_attempts or bool(self.options.wait_in_place)
 
-    def allows_retry(
-        self, error: Exception, job: Job, caller: CallSequence, nested_errors: Collection[BaseException]
-    ) -> bool:
+    def allows_retry(self, error: Exception, job: Job, caller: CallSequence, nested_errors: ErrorSet) -> bool:
         """Return whether the step gets another attempt.
 
         Args:
@@ -64,7 +64,7 @@ class RetryPolicy:
                 return False
         if isinstance(error, tuple(expected_errors)):
             return False
-        return _find_origins(error).isdisjoint(map(id, nested_errors))
+        return not nested_errors.select(find_related([error]).values())
 
     def may_exceed_timeout(self) -> bool:
         """Return whether a default attempt might time out in this run, although it would fit in a new one."""
@@ -80,14 +80,3 @@ class RetryPolicy:
         """Return whether a backoff is short enough to be spent in place."""
         limit_s = self.options.wait_in_place or 0
         return limit_s > 0 and (until - self._attempt.services.clock.now()).total_seconds() <= limit_s
-
-
-def _find_origins(error: BaseException) -> set[int]:
-    """Return the IDs of an exception and of those that it wraps."""
-    pending, found = [error], set()
-    for one in pending:
-        if id(one) not in found:
-            found.add(id(one))
-            pending += [other for other in (one.__cause__, one.__context__) if other is not None]
-            pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-    return found

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
 from django_belay.engine.accidents import is_decision, iter_failed_children
+from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import list_handled
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_except, is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
@@ -32,13 +33,14 @@ _MAX_CALLS = 1_000
 class Handled(NamedTuple):
     """An exception, the calls that its handler made, and whether there was work to undo before them.
 
-    ``decided`` lists all the run's exceptions for which an ``except`` block has called a step or started a child job.
+    ``error`` contains only that exception.
+    ``decided`` has all the run's exceptions for which an ``except`` block has called a step or started a child job.
     """
 
-    error: Exception
+    error: ErrorSet
     calls: list[str]
     has_work: bool
-    decided: list[BaseException]
+    decided: ErrorSet
 
 
 def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
@@ -50,19 +52,19 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     error = sys.exception()
     if not isinstance(error, Exception):
         return
-    if not (calls.handled and calls.handled.error is error):
-        decided = calls.handled.decided if calls.handled else []
+    if not (calls.handled and error in calls.handled.error):
+        decided = calls.handled.decided if calls.handled else ErrorSet()
         if find_sources(calls, error, decided):
-            decided.append(error)
-        calls.handled = Handled(error, [], _has_work(calls), decided)
+            decided.add(error)
+        calls.handled = Handled(ErrorSet([error]), [], _has_work(calls), decided)
     calls.handled.calls.append(name)
     if calls.cleanup.may_freeze and _is_in_except(calls):
-        calls.handled.decided.extend([error, *list_leaves(error)])
+        calls.handled.decided.add(error, *list_leaves(error))
     if not is_named:
-        calls.handler_calls.append((name, list_handled()))
+        calls.handler_calls.append((name, ErrorSet(list_handled())))
     may_undo = calls.handled.has_work and not is_named and not calls.is_recorded(error)
     if may_undo and not any(map(is_in_finally, list_callers(calls.sequence))):
-        calls.final_errors.append(error)
+        calls.final_errors.add(error)
 
 
 def _is_in_except(calls: Calls) -> bool:
@@ -86,11 +88,12 @@ def check_retry(calls: Calls, error: BaseException) -> None:
     """Report an error that allows a retry although it was raised again after a step. Make it final if strict."""
     if calls.handled is None or isinstance(error, Fail) or calls.is_recorded(error):
         return
-    handled, name = calls.handled.error, calls.handled.calls[0]
-    if not stands_for(calls, error, handled):
+    sources = _find_own_sources(calls, error, calls.handled.error)
+    if not sources:
         return
+    handled, name = sources[0], calls.handled.calls[0]
     if calls.steps.divergences.is_strict:
-        calls.final_errors.append(error)
+        calls.final_errors.add(error)
     elif name not in calls.history.reusable:  # Otherwise, the job has already been frozen for this.
         calls.diverge(
             f"It called {name!r} while handling {type(handled).__name__}, and a retry does not run earlier steps again.",
@@ -98,11 +101,11 @@ def check_retry(calls: Calls, error: BaseException) -> None:
         )
 
 
-def stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bool:
+def _stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bool:
     """Return whether an exception is a handled one, or a handler that had work to undo raised it instead."""
     if error is handled or error.__cause__ is handled:
         return True
-    has_work = calls.handled is not None and calls.handled.error is handled and calls.handled.has_work
+    has_work = calls.handled is not None and handled in calls.handled.error and calls.handled.has_work
     if not (has_work and isinstance(error, Exception) and error.__context__ is handled):
         return False
     last = error.__traceback__
@@ -114,11 +117,17 @@ def stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bo
     return last.tb_frame.f_code.co_code[last.tb_lasti] == opmap["RAISE_VARARGS"]
 
 
-def find_sources(calls: Calls, error: BaseException, known: Sequence[BaseException]) -> list[BaseException]:
+def _find_own_sources(calls: Calls, error: BaseException, known: ErrorSet) -> list[BaseException]:
+    """Return the ``known`` exceptions that an exception is or stands for."""
+    related = known.select((error, error.__cause__, error.__context__))
+    return [other for other in related if _stands_for(calls, error, other)]
+
+
+def find_sources(calls: Calls, error: BaseException, *known: ErrorSet) -> list[BaseException]:
     """Return the ``known`` exceptions that an exception is, contains or stands for."""
-    sources = [other for other in known if stands_for(calls, error, other)]
+    sources = [other for errors in known for other in _find_own_sources(calls, error, errors)]
     for member in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
-        sources += find_sources(calls, member, known)
+        sources += find_sources(calls, member, *known)
     return sources
 
 
@@ -141,10 +150,9 @@ def describe(calls: Calls, error: BaseException) -> HandledError:
 
 def _list_calls(calls: Calls, error: BaseException) -> list[str]:
     """Return the steps and spawns that the job has made while handling an error."""
-    known = [*calls.recorded_errors, *calls.final_errors]
-    sources = set(map(id, [error, *find_sources(calls, error, known)]))
-    names = [name for name, handled in calls.handler_calls if not sources.isdisjoint(map(id, handled))]
-    if calls.handled and stands_for(calls, error, calls.handled.error):
+    sources = [error, *find_sources(calls, error, calls.recorded_errors, calls.final_errors)]
+    names = [name for name, handled in calls.handler_calls if handled.select(sources)]
+    if calls.handled and _find_own_sources(calls, error, calls.handled.error):
         names = list(dict.fromkeys(names + calls.handled.calls))
     return names
 

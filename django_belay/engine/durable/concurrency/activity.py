@@ -120,6 +120,10 @@ class JobActivity:
             self.reactions.append(Reaction(task, get_awaited(task), record.inserted_at if record else None))
         del self.reactions[:-MAX_REACTIONS]
 
+    def forget_finished(self) -> None:
+        """Drop the reactions of finished tasks, which hold their results or exceptions."""
+        self.reactions = [reaction for reaction in self.reactions if not reaction.task.done()]
+
     def is_reacting(self, next_record: Step | None) -> bool:
         """Return whether a task needs time to handle its last outcome before the job observes another."""
         while self.reactions:

@@ -147,6 +147,8 @@ class Coordinator:
         """Await ``body``, which runs or replays a step, and return or raise once the job may observe that."""
         if self._has_ended:
             raise LeaseLost
+        if self.activity.reactions:
+            self.activity.forget_finished()
         record = self._get_record_name(name)
         with self._open_step(name, record, asyncio.current_task()):
             if self._must_await_replay(name, record):
