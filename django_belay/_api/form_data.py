@@ -11,6 +11,7 @@ from uuid import UUID
 from django.apps import apps
 from django.db.models import Model, QuerySet
 from django.forms import BaseForm, ModelChoiceField
+from django.utils.timezone import is_aware
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
@@ -18,6 +19,8 @@ from django_belay.contract.json_encoding import parse_duration
 from django_belay.exceptions import ConfigurationError, InvalidAnswer
 from django_belay.parsing import hint_for
 from django_belay.utils.boundary import Real
+
+from .timezones import to_project_time
 
 
 def _deferred_instance(reference: list[Any]) -> Model:
@@ -63,7 +66,12 @@ def build(
     form: type[BaseForm], initial: Mapping[str, Any], data: Mapping[str, Any] | None = None
 ) -> BaseForm:
     """Create a form. One that is never prefilled does not have to accept ``initial``."""
-    return form(data=data, initial=dict(initial)) if initial else form(data=data)
+    # Without USE_TZ, Django would drop the offset of an aware time and submit the rest as local time.
+    values = {
+        name: to_project_time(value) if isinstance(value, Real.datetime) and is_aware(value) else value
+        for name, value in initial.items()
+    }
+    return form(data=data, initial=values) if values else form(data=data)
 
 
 def encode_initial(form: type[BaseForm], initial: Mapping[str, Any]) -> JSON:

@@ -26,7 +26,7 @@ from django_belay.testing import drain
 from tests.admin.helpers import act, insert, page_text, signed_state, user_with
 from tests.app import jobs
 from tests.integration.manual_worker import park
-from tests.project_kind import ADMIN
+from tests.project_kind import ADMIN, project_time
 
 pytestmark = pytest.mark.django_db
 
@@ -255,7 +255,8 @@ def test_command_lists_and_submits_prefilled_values(prefilled_id: int) -> None:
     call_command("belay_approvals", "approve", prefilled_id, "--by=Ada", *fields, stdout=out)
     drain()
     group = Group.objects.get()
-    assert decided == [{**PREFILLED, "amount": 5, "team": group, "copies": [group]}]
+    at = project_time(PREFILLED["at"])
+    assert decided == [{**PREFILLED, "at": at, "amount": 5, "team": group, "copies": [group]}]
 
 
 def test_misspelled_initial_value_fails_the_job() -> None:
