@@ -7,16 +7,16 @@ from fnmatch import fnmatch
 
 #: The suites that cover each file. The first matching pattern applies, and a file without one affects every suite.
 AFFECTED_SUITES = {
-    "django_belay/admin/*": "slow journal browser",
+    "django_belay/admin/*": "slow journal older browser",
     "django_belay/contrib/celery/*": "processes celery",
     "django_belay/contrib/*": "slow processes projects browser",
     "django_belay/db/journal*": "processes journal ownerless projects",
     "django_belay/db/outbox/*": "processes journal ownerless projects",
     "django_belay/engine/durable/*": "slow processes projects",
     "django_belay/engine/*": "slow processes polling projects celery platforms",
-    "django_belay/explanation/*": "slow journal projects browser",
+    "django_belay/explanation/*": "slow journal older projects browser",
     "django_belay/locale/*": "",
-    "django_belay/management/*": "slow processes journal projects celery",
+    "django_belay/management/*": "slow processes journal older projects celery",
     "django_belay/static/*": "browser",
     "django_belay/storage/journal/*": "slow processes journal ownerless projects",
     "django_belay/storage/postgres/*": "slow processes polling projects platforms",
@@ -33,6 +33,7 @@ AFFECTED_SUITES = {
     "tests/celery/*": "celery",
     "tests/compat/previous_tests/*": "slow",
     "tests/compat/*": "processes",
+    "tests/older/*": "older",
     "tests/platforms/*": "platforms",
     "tests/projects/*": "processes projects celery",
     "tests/windows/*": "",

@@ -23,6 +23,9 @@ SUITES = {
         --ignore=tests/integration/testing/test_embedded_postgres.py
         --ignore=tests/integration/commands/test_migrate.py""",
     "ownerless": "--belay-storage=journal --belay-owner=off tests/integration/api -n 3",
+    "older": """--belay-project=older --belay-storage=journal -n 3
+        tests/admin tests/integration/api tests/integration/commands tests/older
+        --ignore=tests/integration/commands/test_migrate.py""",
     "polling": """--belay-wakeups=off
         tests/integration/api/test_streams.py
         tests/integration/api/test_waits.py
@@ -81,6 +84,8 @@ def list_runs(options: argparse.Namespace, arguments: list[str]) -> dict[str, li
     runs = {suite: command(suite, arguments) for suite in options.suites}
     for path in options.modules:
         runs[path] = [sys.executable, "-m", "pytest", path, *arguments]
+        if path.startswith("tests/older/"):
+            runs[path].append("--belay-project=older")
         if path.startswith("tests/projects/"):  # Tests that share a project must not depend on each other.
             runs[f"{path}, reversed"] = [*runs[path], "--reverse"]
     return runs

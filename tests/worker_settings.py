@@ -12,6 +12,7 @@ atexit.register(gc.freeze)  # Skips the final collection, so that processes exit
 # Workers start faster without the admin.
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "django.contrib.admin"]  # noqa: F405
 ROOT_URLCONF = None
+ALLOWED_HOSTS = ["127.0.0.1"]  # For belay_runserver.
 
 DATABASES = {"default": json.loads(os.environ["BELAY_TEST_WORKER_DATABASE"])}
 BELAY = {"ENCRYPTION_KEYS": [bytes(32)], **json.loads(os.environ["BELAY_TEST_WORKER_OPTIONS"])}

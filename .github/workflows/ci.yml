@@ -39,6 +39,8 @@ jobs:
         run: python3 -m tests --postgres=embedded
       - name: Run the slower suites
         run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
+      - name: Open every page and run every command in the older project
+        run: python3 -m tests --postgres=embedded --belay-project=older tests/older -n 0
 
   postgresql:
     name: PostgreSQL 17

@@ -11,7 +11,7 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth.models import Permission
 from django.test import Client
 from django.urls import reverse
-from django.utils import translation
+from django.utils import timezone, translation
 
 from django_belay import client as belay
 from django_belay.admin.actions.definitions import ACTIONS
@@ -176,7 +176,7 @@ def test_cancel_records_reason(admin_client: Client) -> None:
 
 
 def test_history_lookup_skips_older_log_entries(admin_client: Client, admin_user: Any) -> None:
-    old = {"user": admin_user, "action_flag": CHANGE, "action_time": datetime.now(UTC) - timedelta(days=9)}
+    old = {"user": admin_user, "action_flag": CHANGE, "action_time": timezone.now() - timedelta(days=9)}
     LogEntry.objects.bulk_create(LogEntry(object_id="1", **old) for _ in range(1_000))
     job = jobs.echo.enqueue(1)
     wait_for_index()

@@ -21,7 +21,7 @@ from django_belay.registry import registry
 from django_belay.testing import drain
 from tests.admin.helpers import page_text, user_with
 from tests.app import tasks
-from tests.project_kind import ADMIN
+from tests.project_kind import ADMIN, project_time
 
 pytestmark = pytest.mark.django_db
 
@@ -129,7 +129,7 @@ VALUES = {
     "amount": ("9.90", Decimal("9.90")),
     "urgent": ("false", False),
     "day": ("2026-05-01", date(2026, 5, 1)),
-    "at": ("2026-05-01 14:30Z", datetime(2026, 5, 1, 14, 30, tzinfo=UTC)),
+    "at": ("2026-05-01 14:30Z", project_time(datetime(2026, 5, 1, 14, 30, tzinfo=UTC))),
     "clock": ("14:30", time(14, 30)),
     "wait": ("5m", timedelta(minutes=5)),
     "key": (str(UUID(int=7)), UUID(int=7)),

@@ -80,7 +80,9 @@ def test_answer_is_shown_once_with_plain_values(admin_client, admin_user, viewer
         text,
         *(read(admin_client, job_id, "value", of="step", name=p + call) for p in ("$answer:", "")),
     ):
-        assert in_order(shown, '"amount": "12.50"', '"on": "2026-07-21"', f'"auth.User {admin_user.pk}"')
+        assert in_order(
+            shown, '"amount": "12.50"', '"on": "2026-07-21"', f'"{User._meta.label} {admin_user.pk}"'
+        )
         assert "$" not in shown
     text = read_timeline(viewer, job_id)
     assert f"admin : Request {call} was approved" in text

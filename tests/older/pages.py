@@ -10,5 +10,5 @@ _LOCALIZED = re.compile(r' (?:value|max|[xy][12]?|width|height|data-belay-every)
 
 
 def check_page(page: Any) -> None:
-    assert page.status_code == 200, page.request
+    assert page.status_code == 200, (page, page.request)
     assert not _LOCALIZED.findall(page.content.decode()), page.request

@@ -14,7 +14,7 @@ from django.utils import translation
 
 from django_belay.storage.base import NodeRow
 from tests.integration.manual_worker import storage
-from tests.older.exceptions import ENGLISH_SITE, WITHOUT_WORKER
+from tests.older.exceptions import ENGLISH_SITE, WITH_INTEGER_KEY, WITH_TIME_ZONES, WITHOUT_WORKER
 from tests.older.pages import check_page
 
 #: How many of a test's last pages are opened again in German.
@@ -22,10 +22,15 @@ MAX_REPEATED_PAGES = 3
 
 
 @pytest.fixture(autouse=True)
-def _english_operator(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Activate English, in which the tests assert text. The site's language stays German."""
-    if request.node.nodeid.startswith(ENGLISH_SITE):
+def _adapt_project(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Apply the exceptions, and activate English, in which the tests assert text."""
+    test = request.node.nodeid
+    if test.startswith(WITH_INTEGER_KEY):
+        pytest.skip("Needs a user model with an integer key.")
+    if test.startswith(ENGLISH_SITE):
         request.getfixturevalue("settings").LANGUAGE_CODE = "en"
+    if test.startswith(WITH_TIME_ZONES):
+        request.getfixturevalue("settings").USE_TZ = True
     with translation.override("en"):
         yield
 

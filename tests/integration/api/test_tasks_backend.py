@@ -66,6 +66,7 @@ from django_belay.testing import (
 from tests.app import jobs, tasks
 from tests.integration import manual_worker
 from tests.integration.lookups import is_close_to
+from tests.project_kind import project_time
 
 if django.VERSION >= (6, 0):
     from django.tasks import task
@@ -258,14 +259,14 @@ def test_task_options_are_stored() -> None:
 
 
 def test_run_after(belay_clock: SimClock) -> None:
-    result = tasks.noop.using(run_after=belay_clock.now() + timedelta(hours=1)).enqueue()
+    result = tasks.noop.using(run_after=project_time(belay_clock.now() + timedelta(hours=1))).enqueue()
     assert is_close_to(tasks.noop.get_result(result.id).task.run_after, result.task.run_after)
     assert len(drain()) == 0
     belay_clock.advance(3601)
     assert len(drain()) == 1
 
 
-@override_settings(USE_TZ=False)
+@override_settings(USE_TZ=False, TIME_ZONE="Europe/Berlin")
 def test_naive_run_after_without_use_tz() -> None:
     result = tasks.noop.using(run_after=datetime(2040, 1, 1, 12)).enqueue()
     assert client.get_row(int(result.id)).ready_at == datetime(2040, 1, 1, 11, tzinfo=UTC)
