@@ -17,6 +17,7 @@ from typing import Any
 from django_belay.contract import names
 from django_belay.contract.job import Job, Lease, Signal
 from django_belay.exceptions import BelayError
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import AckGroupError, JobFilter, Storage
 from django_belay.testing.clock import SimClock
 
@@ -145,7 +146,7 @@ class Comparison:
             results = [sort(result) for result in results]
         self._assert_equal(f"the result of {label}", results)
         observed = [
-            {backend.numbers[job.id]: _normalize_job(backend, job) for job in jobs}
+            {backend.numbers[job.id]: _normalize_job(backend, job, self.now()) for job in jobs}
             for backend, jobs in zip(self.backends, rows, strict=True)
         ]
         self._assert_equal(f"the jobs after {label}", observed)
@@ -298,7 +299,10 @@ def _call_or_error(call: Callable[[Backend], Any], backend: Backend) -> Any:
         return error
 
 
-def _normalize_job(backend: Backend, job: Job) -> dict[str, Any]:
+def _normalize_job(backend: Backend, job: Job, now: datetime) -> dict[str, Any]:
+    if job.state == "held" and is_next(job.unique_key):
+        # Backends keep different past times for a debounced job's next run. Its release discards them.
+        job = dataclasses.replace(job, ready_at=max(job.ready_at or now, now))
     return {name: backend.normalize(getattr(job, name)) for name in JOB_FIELDS}
 
 

@@ -16,10 +16,24 @@ from django_belay.contract import names
 from django_belay.contract.actions import Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
+from django_belay.contract.outcome import (
+    Awaiting,
+    Cancelled,
+    Continued,
+    Failed,
+    Outcome,
+    Retried,
+    Snoozed,
+    Succeeded,
+)
 from django_belay.contract.state import STATES
+from django_belay.records import debounce, lines, messages, step_limits
+from django_belay.records.messages import Inbox
+from django_belay.records.reserved import CLEANUP, FIRST_KEY, SERIAL_KEY
+from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
+from django_belay.storage.postgres.store import PostgresStore
 from tests.behaviour.comparison import Backend, Comparison, claim_order
 from tests.behaviour.operations import claim_under_limits, claim_unlimited
 
@@ -31,6 +45,7 @@ MEMBERS = ("a", "b", "c", "d")
 SIGNALS = ("go", "stop", "$children")
 SCHEDULES = ("nightly", "hourly")
 STEPS = ("one", "two", "$await:go:1:until", "$await:go:2:until")
+KEYS = ("u", "v")
 
 
 job_numbers = st.integers(0, 30)
@@ -148,6 +163,16 @@ outcomes = st.one_of(
     st.tuples(st.just("awaiting"), st.tuples(signals, st.one_of(st.none(), scopes), offsets, st.booleans())),
 )
 
+keys = st.sampled_from(KEYS)
+step_rates = st.sampled_from(
+    [
+        step_limits.StepLimit(name="single", allowed=2, period_s=1, key_hash=hash_key("")),
+        step_limits.StepLimit(
+            name="double", allowed=3, period_s=60, key_hash=hash_key("x"), others=((1, 1),)
+        ),
+    ]
+)
+
 
 class StorageMachine(RuleBasedStateMachine):
     """A random sequence of storage operations. A subclass supplies the backends."""
@@ -160,6 +185,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.comparison = type(self).make_comparison()
         self.rounds = 0
         self.used_times: set[datetime] = set()
+        self.tickets: dict[tuple[str, int], int] = {}
 
     def teardown(self) -> None:
         try:
@@ -658,6 +684,193 @@ class StorageMachine(RuleBasedStateMachine):
             f"debit {bucket} {amount} {period_s}",
             lambda b: b.store.debit_rate(bucket, amount=amount, period_s=period_s, now=now),
         )
+
+    def run_queue(self, drawn: tuple[str, Any] | None) -> None:
+        """Claim the due jobs of the first queue, and ack the last one unless ``drawn`` is ``None``."""
+        self.claim((5, 0), set(), False)
+        if drawn is not None:
+            self.ack(-1, drawn, False, [])
+
+    @rule(
+        limit=step_rates,
+        calls=st.lists(
+            st.tuples(
+                st.sampled_from(["take"] * 5 + ["replace", "drop", "pause", "lift"]),
+                st.integers(0, 3),
+                st.sampled_from([0, 0, 0, 0.5, 1, 3, 61]),
+            ),
+            min_size=3,
+            max_size=8,
+        ),
+    )
+    def use_step_limit(self, limit: step_limits.StepLimit, calls: list[tuple[str, int, float]]) -> None:
+        """Compare ``records.step_limits`` with its SQL. A caller keeps its ticket until it gets a unit."""
+        for action, caller, seconds in calls:
+            self.comparison.clock.advance(timedelta(seconds=seconds))
+            self.call_step_limit(limit, action, caller)
+
+    def call_step_limit(self, limit: step_limits.StepLimit, action: str, caller: int) -> None:
+        now = self.tick()
+        previous = self.tickets.pop((limit.name, caller), 0)
+        replaces = previous if action == "replace" else 0
+        ticket = previous if previous and not replaces else step_limits.make_ticket(caller, now)
+        lifetime_s = step_limits.get_ticket_lifetime_s(ticket, now + 2 * step_limits.RENEWAL)
+        pause = (limit.pause_bucket, to_ms(now) + 1_000 * (caller + 1), 1)
+        calls: dict[str, Callable[[Backend], Any]] = {
+            "drop": lambda b: b.store.drop_step_ticket(limit, ticket, now=now),
+            "pause": lambda b: b.store.debit_counters([pause], now=now),
+            "lift": lambda b: b.store.lift_step_pauses(step_limits.get_pause_prefix(limit.name), now=now),
+        }
+
+        def take(backend: Backend) -> step_limits.Refusal | None:
+            return backend.store.take_step_unit(
+                limit, ticket, lifetime_s=lifetime_s, replaces=replaces, now=now
+            )
+
+        self.comparison.log.append(f"{now:%H:%M:%S.%f} {action} {limit.name} with ticket {ticket}")
+        if isinstance(self.comparison.compare(action, calls.get(action, take)), dict):
+            self.tickets[limit.name, caller] = ticket
+
+    @rule(
+        key=keys,
+        calls=st.lists(
+            st.tuples(
+                payloads,
+                st.sampled_from([0, 1, 5]),
+                st.sampled_from([None, 1, 3]),
+                st.sampled_from([0, 2, 6]),
+            ),
+            min_size=1,
+            max_size=3,
+        ),
+        drawn=st.one_of(st.none(), outcomes),
+    )
+    def debounce(self, key: str, calls: list[tuple[Any, ...]], drawn: tuple[str, Any] | None) -> None:
+        """Compare ``records.debounce`` with its SQL, before and after the key's current job starts."""
+        *earlier, last = calls
+        for call in earlier:
+            self.call_debounced(key, *call)
+        self.run_queue(None)
+        self.call_debounced(key, *last)
+        self.run_queue(drawn)
+
+    def call_debounced(self, key: str, input: Any, delay: int, max_delay: int | None, seconds: int) -> None:
+        now = self.tick()
+        job = NewJob(kind="k", queue=QUEUES[0], input=input, max_attempts=2)
+        rows = [debounce.make_call(job, key, delay=delay, max_delay=max_delay)]
+
+        def insert(backend: Backend) -> Any:
+            inserted = backend.store.insert_jobs(rows, now=now)
+            if isinstance(backend.store, PostgresStore):  # The journal merges a call as it inserts it.
+                return backend.store.merge_calls(rows, inserted, now=now)
+            return inserted
+
+        self.comparison.apply(f"debounce {key} {input} by {delay} up to {max_delay}", insert)
+        self.comparison.clock.advance(seconds)
+
+    @rule(
+        key=keys,
+        kinds=st.lists(st.sampled_from(["k", "k", f"{CLEANUP}k"]), min_size=1, max_size=3),
+        drawn=st.one_of(st.none(), outcomes),
+    )
+    def join_line(self, key: str, kinds: list[str], drawn: tuple[str, Any] | None) -> None:
+        """Compare ``records.lines`` with its SQL."""
+        now = self.tick()
+        meta = {SERIAL_KEY: lines.digest_key(key)}
+        rows = [
+            lines.join_line(NewJob(kind=kind, queue=QUEUES[0], meta=meta, max_attempts=2)) for kind in kinds
+        ]
+        self.comparison.apply(
+            f"serial {key} {kinds}", lambda b: [one.job_id for one in b.store.insert_jobs(rows, now=now)]
+        )
+        last = max(self.comparison.jobs)
+        self.run_queue(drawn)
+        self.comparison.compare(f"the turn in {key}", lambda b: b.reader().find_turn_holder(b.id(last)))
+
+    @rule(
+        key=keys,
+        sent=st.lists(
+            st.tuples(st.sampled_from(["key", "start", "start", "job"]), payloads, st.booleans()),
+            min_size=1,
+            max_size=3,
+        ),
+        then=st.sampled_from(["receive", "succeed", "fail", "continue"]),
+    )
+    def send_messages(self, key: str, sent: list[tuple[str, Any, bool]], then: str) -> None:
+        """Compare ``records.messages`` with its SQL. The last job at the address reads its message or finishes."""
+        address = f"inbox-{key}"
+        for message in sent:
+            self.send_message(address, *message)
+        self.run_queue(None)
+        for lease in self.comparison.running():
+            if self.comparison.jobs[lease.job_id]["unique_key"] == address:
+                self.run_recipient(lease, then)
+        now = self.tick()
+
+        def resettle(backend: Backend) -> None:
+            backend.store.resettle_messages(address=address, now=now)  # Only PostgreSQL counts wake-ups.
+
+        self.comparison.apply(f"resettle {address}", resettle)
+        self.comparison.compare(
+            f"the last job at {address}",
+            lambda b: getattr(b.reader().find_last_job(Inbox(address)), "id", None),
+        )
+
+    def send_message(self, address: str, target: str, payload: Any, is_keyed: bool) -> None:
+        now = self.tick()
+        message_id = "repeated" if is_keyed else f"at-{now:%H%M%S}-{now:%f}"
+        start = NewJob(kind="k", queue=QUEUES[0], unique_key=address, unique_mode="incomplete")
+
+        def send(backend: Backend) -> Any:
+            job = backend.reader().find_last_job(Inbox(address)) if target == "job" else None
+            inbox = Inbox.of(job) if job else Inbox(address)
+            inserted = backend.store.put_message(
+                inbox,
+                message_id,
+                payload,
+                is_keyed=is_keyed,
+                start=start if target == "start" else None,
+                now=now,
+            )
+            # For a job that has continued, PostgreSQL returns the last link and the journal the first.
+            return inserted and [
+                (messages.get_first_id(backend.reader().get_job(one.job_id)), one.state, one.duplicate)
+                for one in inserted
+            ]
+
+        self.comparison.apply(f"message {message_id} to the {target} at {address} {payload}", send)
+
+    def run_recipient(self, lease: Lease, action: str) -> None:
+        now = self.tick()
+
+        def run(backend: Backend) -> Any:
+            own = backend.lease(lease)
+            job = backend.reader().get_job(own.job_id)
+            inbox = Inbox.of(job)
+            if action == "receive":
+                message = backend.store.find_message(inbox)
+                step = NewStep(name=f"received at {now}", value=b"1")
+                # The number in a message's name differs between backends.
+                return message and (
+                    [message.payload[name] for name in ("id", "to", "payload")],
+                    backend.store.take_message(own, message.name, step, now=now),
+                )
+            if action == "continue":
+                row = NewJob(
+                    kind="k", queue=QUEUES[0], unique_key=inbox.address, unique_mode="incomplete",
+                    meta={FIRST_KEY: inbox.first_id},
+                )  # fmt: skip
+                ack = Ack(
+                    lease=own, outcome=Continued(messages.CONTINUED), enqueue=(messages.link_to(job, row),)
+                )
+            else:
+                outcome = (
+                    Succeeded(None) if action == "succeed" else Failed(error={"error": "boom", "attempt": 1})
+                )
+                ack = Ack(lease=own, outcome=outcome)
+            return backend.store.ack(ack, now=now)
+
+        self.comparison.apply(f"recipient #{lease.job_id} {action}", run)
 
     @rule(
         kept=st.dictionaries(
