@@ -123,7 +123,7 @@ class ClaimStorage(Protocol):
             Contended: Another transaction held the limited queue's lock for too long.
         """
 
-    @read()
+    @read(fallback=None)
     def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
         """Return the highest priority, which is the lowest number, among a queue's due jobs.
 

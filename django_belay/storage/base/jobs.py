@@ -185,7 +185,7 @@ class JobStorage(Protocol):
     def list_used_queues(self) -> list[str]:
         """Return the sorted names of all queues that have unfinished or failed jobs, without counting the jobs."""
 
-    @read()
+    @read(fallback=None)  # The caller then reads the inspection index.
     def list_queue_kinds(self) -> list[tuple[str, str]] | None:
         """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others.
 

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+#: The ``fallback`` of an operation that has none. ``None`` is a valid result.
+NO_FALLBACK: Final = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,19 +25,27 @@ class Mark:
     is_repeatable: bool = False
     wire_name: str | None = None
     added: tuple[str, str] | None = None
+    fallback: object = NO_FALLBACK
 
     def __call__(self, method: F) -> F:
         vars(method)["mark"] = self
         return method
 
 
-def read(*, wire_name: str | None = None) -> Mark:
-    """Mark an operation that changes nothing. It is executed again if the request is resent."""
-    return Mark(is_read_only=True, is_repeatable=True, wire_name=wire_name)
+def read(*, wire_name: str | None = None, fallback: object = NO_FALLBACK) -> Mark:
+    """Mark an operation that changes nothing. It is executed again if the request is resent.
+
+    The arguments are those of :func:`write`.
+    """
+    return Mark(is_read_only=True, is_repeatable=True, wire_name=wire_name, fallback=fallback)
 
 
 def write(
-    *, repeatable: bool = False, wire_name: str | None = None, added: tuple[str, str] | None = None
+    *,
+    repeatable: bool = False,
+    wire_name: str | None = None,
+    added: tuple[str, str] | None = None,
+    fallback: object = NO_FALLBACK,
 ) -> Mark:
     """Mark an operation that changes the store.
 
@@ -44,8 +55,9 @@ def write(
         wire_name: The name that released versions know, if the method has been renamed.
         added: A keyword-only parameter that was added after a release, and the wire name of the calls that
             use it. If it is ``None`` or empty it isn't sent, so an older journal owner still accepts the call.
+        fallback: The result to return if the journal's owner is too old to know the operation.
     """
-    return Mark(is_repeatable=repeatable, wire_name=wire_name, added=added)
+    return Mark(is_repeatable=repeatable, wire_name=wire_name, added=added, fallback=fallback)
 
 
 #: Marks a method that is never sent. It runs in the caller's process, where it may call other operations.

@@ -28,7 +28,7 @@ class RateStorage(Protocol):
         ``replaces`` is the caller's previous ticket, which is deleted in either case.
         """
 
-    @write(repeatable=True)
+    @write(repeatable=True, fallback=None)  # An older owner's ticket expires within seconds.
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         """Delete the ticket of a caller that has stopped waiting, but may not join the line soon."""
 
@@ -49,21 +49,21 @@ class RateStorage(Protocol):
     ) -> datetime | None:
         """Return ``None`` if parked jobs can be woken. A journal owner of 1.2 books a time for the job instead."""
 
-    @write(repeatable=True)
+    @write(repeatable=True, fallback=None)  # With an older owner, the job parks until a booked time.
     def join_step_line(
         self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
         """Exchange a ticket for a place in the limit's line, and make the line due."""
 
-    @write(repeatable=True)
+    @write(repeatable=True, fallback=None)
     def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
         """Have a line searched again. A search that is in progress cannot undo this."""
 
-    @read()
+    @read(fallback=[])
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
         """Return the names of the waiters that the last search would have woken next, if they still wait."""
 
-    @read()
+    @read(fallback=[])
     def list_step_lines(
         self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
     ) -> list[tuple[str, str, str]]:
@@ -73,7 +73,7 @@ class RateStorage(Protocol):
         With ``since`` too, a backend may return only those that became due between the two times.
         """
 
-    @write(repeatable=True)
+    @write(repeatable=True, fallback=None)
     def wake_step_waiters(
         self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
     ) -> datetime | None:
@@ -82,7 +82,7 @@ class RateStorage(Protocol):
         Return when to call this again: ``now`` to finish the search, or when a full limit will have room.
         """
 
-    @read()
+    @read(fallback=[])
     def count_unwoken_jobs(
         self, signatures: Mapping[str, str], *, now: datetime
     ) -> list[tuple[str, str, int, datetime]]:

@@ -2,10 +2,15 @@
 
 from datetime import UTC, datetime
 
+import pytest
+
+from django_belay.contract.admission import Rate
 from django_belay.contract.job import Lease
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.base.marks import get_mark
+from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.operations import METHODS, prepare_call
 
 
@@ -37,3 +42,17 @@ def test_client_forwards_every_operation_that_is_not_local() -> None:
         method = getattr(Storage, name)
         if callable(method) and not name.startswith("_") and not getattr(get_mark(method), "is_local", False):
             assert getattr(RemoteStore, name).__code__.co_filename.endswith("client.py"), name
+
+
+def test_declared_fallback_answers_for_an_older_owner(
+    remote_store: RemoteStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    monkeypatch.setattr(dispatcher, "OPERATIONS", {})
+    assert remote_store.resettle_lines(now=now) == 0
+    assert remote_store.list_queue_kinds() is None
+    assert remote_store.take_queue_units("q", Rate(allowed=1, period_s=1), "", now=now) is False
+    remote_store.list_step_lines({}, due_at=None).append(("changed", "by", "caller"))
+    assert remote_store.list_step_lines({}, due_at=None) == []
+    with pytest.raises(UnknownOperation):
+        remote_store.list_queues()

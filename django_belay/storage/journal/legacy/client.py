@@ -1,19 +1,18 @@
-"""Fallbacks for a journal owner that lacks an operation."""
+"""Fallbacks for a journal owner that lacks an operation. A constant result is declared with ``fallback=`` instead."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 
 from django_belay.contract.actions import Action
-from django_belay.contract.admission import Limits, Rate
+from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Job, Lease
 from django_belay.contract.names import job_scope
 from django_belay.exceptions import Contended, StorageError
-from django_belay.records.messages import Inbox
 from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.slices import to_ms
 from django_belay.records.step_limits import Refusal, StepLimit
@@ -81,12 +80,6 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
             raise Contended(str(error)) from error
 
-    def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
-        try:
-            return super().take_queue_units(queue, rate, key, now=now)
-        except UnknownOperation:
-            return False  # The job parks, and its next claim is counted.
-
     def take_step_unit(
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
     ) -> Refusal | None:
@@ -99,10 +92,6 @@ class OlderOwnerFallbacks(JournalOperations):
         _warn_of_older_owner("steps with several quotas" if limit.others else "steps with a rate limit")
         paused_until = to_ms(now + timedelta(seconds=30))
         return Refusal(slices=[], ahead=0, paused_until=paused_until, others=tuple([] for _ in limit.others))
-
-    def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
-        with suppress(UnknownOperation):  # It expires within seconds.
-            super().drop_step_ticket(limit, ticket, now=now)
 
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         try:
@@ -130,52 +119,6 @@ class OlderOwnerFallbacks(JournalOperations):
                 return self.book_turn(limit, ticket, job_id, earliest=earliest, length=length, now=now)
         return earliest  # The owner cannot count this limit at all.
 
-    def join_step_line(
-        self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
-    ) -> None:
-        with suppress(UnknownOperation):  # The job has parked until the time that it booked.
-            super().join_step_line(limit, name, waiter, ticket=ticket, now=now)
-
-    def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
-        with suppress(UnknownOperation):
-            super().make_step_line_due(limit, now=now)
-
-    def list_first_waiters(self, limit: StepLimit) -> list[str]:
-        try:
-            return super().list_first_waiters(limit)
-        except UnknownOperation:
-            return []
-
-    def list_step_lines(
-        self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
-    ) -> list[tuple[str, str, str]]:
-        try:
-            return super().list_step_lines(signatures, due_at=due_at, since=since)
-        except UnknownOperation:
-            return []
-
-    def wake_step_waiters(
-        self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
-    ) -> datetime | None:
-        try:
-            return super().wake_step_waiters(limit, skipped=skipped, lead=lead, now=now)
-        except UnknownOperation:
-            return None
-
-    def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
-        try:
-            return super().find_first_priority(queue, now=now)
-        except UnknownOperation:
-            return None
-
-    def count_unwoken_jobs(
-        self, signatures: Mapping[str, str], *, now: datetime
-    ) -> list[tuple[str, str, int, datetime]]:
-        try:
-            return super().count_unwoken_jobs(signatures, now=now)
-        except UnknownOperation:
-            return []
-
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         results = call_released_operations(self, action, job_ids, now)
         return super().control(action, job_ids, now=now) if results is None else results
@@ -185,18 +128,6 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().apply_direct(entry, is_late=is_late, now=now)
         except UnknownOperation:  # It doesn't store every result, so it might apply the row too.
             return self.apply_entry(entry, is_late=is_late, now=now), False
-
-    def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
-        try:
-            return super().resettle_messages(address=address, now=now)
-        except UnknownOperation:
-            return 0
-
-    def resettle_lines(self, *, now: datetime) -> int:
-        try:
-            return super().resettle_lines(now=now)
-        except UnknownOperation:
-            return 0
 
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
         try:
@@ -233,18 +164,6 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().list_used_queues()
         except UnknownOperation:
             return [stats.queue for stats in self.queue_stats(now=datetime.now(UTC))]
-
-    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
-        try:
-            return super().list_queue_kinds()
-        except UnknownOperation:
-            return None  # The caller reads the inspection index instead.
-
-    def find_last_job(self, inbox: Inbox) -> Job | None:
-        try:
-            return super().find_last_job(inbox)
-        except UnknownOperation:
-            return None
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         with suppress(UnknownOperation):

@@ -34,11 +34,12 @@ from django_belay.storage.base import (
     Listener,
     Renewal,
 )
+from django_belay.storage.base.marks import NO_FALLBACK
 from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
 
-from .connection import ClientSession, Connect, SessionPool
+from .connection import ClientSession, Connect, SessionPool, UnknownOperation
 from .frames import TooMuch
 from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .listener import RemoteListener
@@ -76,16 +77,21 @@ class _Forwarder(JournalOperations):
     """
 
 
-def _forward(method: Callable[..., Any]) -> Callable[..., Any]:
+def _forward(method: Callable[..., Any], fallback: object) -> Callable[..., Any]:
     @wraps(method)
     def forward(self: RemoteStore, /, *args: Any, **kwargs: Any) -> Any:
-        return self._call(method, *args, **kwargs)
+        try:
+            return self._call(method, *args, **kwargs)
+        except UnknownOperation:
+            if fallback is NO_FALLBACK:
+                raise
+            return copy(fallback)  # The caller may change a list.
 
     return forward
 
 
-for _name in METHODS:
-    setattr(_Forwarder, _name, _forward(getattr(JournalOperations, _name)))
+for _name, _operation in METHODS.items():
+    setattr(_Forwarder, _name, _forward(getattr(JournalOperations, _name), _operation.fallback))
 
 
 class RemoteStore(OlderOwnerFallbacks, _Forwarder):

@@ -35,6 +35,7 @@ class Operation:
         method: The name of the ``JournalStore`` method that implements the operation.
         is_repeatable: Whether a new owner can safely execute it again without the previous response.
         added: A parameter that this operation lacks, and the newer operation that has it.
+        fallback: The result if the owner lacks the operation, or ``NO_FALLBACK``.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Operation:
     result_codec: Codec
     is_read_only: bool
     is_repeatable: bool
+    fallback: object
     added: tuple[str, Operation] | None = None
 
     def encode_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
@@ -101,6 +103,7 @@ def _build_operation(method: Callable[..., Any], mark: Mark) -> Operation:
         result_codec=build_codec(hints["return"], where=where, trusted=True),
         is_read_only=mark.is_read_only,
         is_repeatable=mark.is_repeatable,
+        fallback=mark.fallback,
     )
     if mark.added is None:
         return operation

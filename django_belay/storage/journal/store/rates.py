@@ -21,7 +21,7 @@ class RateOperations(Operations):
     def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
         return self.debit_if_room(queue, rate, key, strict=rate.strict, per_key=rate.per_key, now=now)
 
-    @write(repeatable=True)
+    @write(repeatable=True, fallback=False)  # The job then parks, and its next claim is counted.
     @atomic("debit_rate")
     def debit_if_room(
         self,
