@@ -19,6 +19,7 @@ from django_belay.testing.clock import SimClock
 from tests.admin.test_overview import send_heartbeat
 from tests.app import jobs
 from tests.browser.conftest import DISPLAYS, AdminTab
+from tests.browser.demo import create_demo
 from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -127,6 +128,14 @@ def test_limits_are_not_cut_off(belay_clock: SimClock, open_tab: Callable[..., A
     page.get_by_role("link", name="2 per tenant").click()
     page.get_by_role("rowheader", name="acme").wait_for()
     tab.assert_accessible()
+
+
+@pytest.mark.full
+def test_limits_fit_in_the_manuals_picture(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
+    create_demo(belay_clock)
+    page = open_tab(viewport={"width": 1280, "height": 900}).open("/admin/belay/overview/")
+    assert page.get_by_role("link", name="llm_tokens per 60 s").count()
+    assert page.locator(".belay-queues").evaluate("box => box.scrollWidth - box.clientWidth") == 0
 
 
 def create_activity(now: datetime) -> None:
