@@ -11,7 +11,7 @@ from tests.prerequisites import ROOT
 
 @pytest.mark.parametrize("database", ["postgres", pytest.param("sqlite", marks=pytest.mark.full)])
 def test_readme(project, database):
-    _install, settings, commands, _demo, jobs, usage = (block.text for block in blocks(ROOT / "README.md"))
+    jobs, _install, settings, commands, usage, _demo = (block.text for block in blocks(ROOT / "README.md"))
     if database == "sqlite":
         project.database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(project.path / "db.sqlite3")}
     project.create(settings=f'INSTALLED_APPS = ["shop"]\n{settings}', migrate=False)
