@@ -94,6 +94,9 @@ nav:
       - reference/settings.md
       - reference/commands.md
       - reference/input.md
+      - reference/job-rules.md
+      - reference/step-rules.md
+      - reference/mismatches.md
       - reference/compensations.md
       - reference/errors.md
       - reference/signals.md

@@ -83,6 +83,9 @@ def test_steps(guide):
             class RateLimited(Exception):
                 retry_after = "0"
 
+            class CardDeclined(Exception):
+                pass
+
             def charge(order_id, idempotency_key):
                 note(idempotency_key)
                 raise ConnectionError(remember(idempotency_key, "500")[0])
@@ -99,6 +102,7 @@ def test_steps(guide):
                 note(path)
         """,
         "inbox/a.csv": "",
+        "shop/warehouse.py": "class OutOfStock(Exception): pass",
     }
     jobs = """
         @job
@@ -133,6 +137,65 @@ def test_steps(guide):
     assert get_result(guide, "refunding") == "refunded"
     assert "RetryAfter on attempt 1 of 3; retrying in 0.0 s" in guide.project.log()
     assert "AlreadyRefunded on attempt 2 of 3; retrying" not in guide.project.log()
+
+
+def test_undoing_a_payment(guide):
+    files = {
+        "shop/models.py": "Invoice = None",
+        "shop/ai.py": "",
+        "shop/importer.py": "import_file = None",
+        "shop/payments.py": """
+            from shop.jobs import note
+
+            class AlreadyRefunded(Exception):
+                pass
+
+            class CardDeclined(Exception):
+                pass
+
+            def charge(order_id, idempotency_key):
+                note(f"charge {order_id}")
+                if order_id == 1:
+                    raise CardDeclined
+                return f"payment for {order_id}"
+
+            def refund(payment_id, idempotency_key):
+                note(f"refund {payment_id}")
+        """,
+        "shop/warehouse.py": """
+            from shop.jobs import Path, note
+
+            class OutOfStock(Exception):
+                pass
+
+            def ship(order_id):
+                if order_id == 2:
+                    raise OutOfStock
+                Path(f"available-{order_id}").stat()
+                note(f"ship {order_id}")
+        """,
+    }
+    settings = "BELAY.update(SWEEP_INTERVAL=0.2, MAX_ATTEMPTS=2, BACKOFF=[0], STEP_DEFAULTS={'backoff': [0]})"
+    guide.open("steps.md", files=files, settings=settings)
+
+    for order in (1, 2):  # The first is declined, and the second is out of stock.
+        guide.execute(f"handle = fulfill.enqueue({order})")
+        assert get_error(guide) == "JobFailed"
+    guide.until(lambda: "refund payment for 2" in guide.notes())
+    assert guide.notes() == ["charge 1", "charge 2", "refund payment for 2"]
+
+    guide.execute("handle = fulfill.enqueue(3)")
+    guide.wait_for_state("paused")
+    assert guide("fulfill.enqueue(3).id == handle.id")
+    guide.project.write("available-3")
+    guide.project.manage("belay_jobs", "unfreeze", "--mismatched")
+    get_result(guide)
+    assert guide.notes()[3:] == ["charge 3", "ship 3"]
+
+    guide.execute("handle = fulfill.enqueue(4)")
+    guide.wait_for_state("paused")
+    guide.execute("handle.cancel()")
+    guide.until(lambda: guide.notes()[5:] == ["charge 4", "refund payment for 4"])
 
 
 def test_concurrency(guide):
