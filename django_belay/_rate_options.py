@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import Enum
 from inspect import Parameter, Signature
 from typing import Any, TypeAlias
-from uuid import UUID
-
-from django.db.models import Model
 
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.options import Quotas
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
 from django_belay.parsing import suggest
-from django_belay.records.slices import hash_key
-from django_belay.records.step_limits import StepLimit
 
 RateKey: TypeAlias = str | Callable[..., object] | None
 
@@ -31,7 +25,7 @@ def check_options(rate: object, key: RateKey, signature: Signature, *, where: st
         raise ConfigurationError(f"{where}: rate_key names the unknown parameter {key!r}.")
     if callable(key):
         try:
-            read_signature(key).bind(**_select_arguments(key, signature.parameters))
+            read_signature(key).bind(**select_arguments(key, signature.parameters))
         except (TypeError, ValueError) as error:
             raise ConfigurationError(
                 f"{where}: rate_key must accept the step's arguments by name: {error}."
@@ -57,35 +51,7 @@ def get_step_quotas(step: StepDefinition, rates: Mapping[str, Quotas]) -> Quotas
     return quotas
 
 
-def get_limit(
-    step: StepDefinition, rates: Mapping[str, Quotas], signature: Signature, arguments: Mapping[str, Any]
-) -> StepLimit:
-    """Return the limit that applies to a call."""
-    assert step.rate is not None
-    quotas = get_step_quotas(step, rates)
-    key = _get_key(step, signature, arguments) if quotas[0].per_key else ""
-    return StepLimit.from_rates(step.rate, quotas, hash_key(key))
-
-
-def _get_key(step: StepDefinition, signature: Signature, arguments: Mapping[str, Any]) -> str:
-    defaults = {
-        name: one.default for name, one in signature.parameters.items() if one.default is not one.empty
-    }
-    values, key = {**defaults, **arguments}, step.rate_key
-    value = key(**_select_arguments(key, values)) if callable(key) else values.get(str(key))
-    if isinstance(value, Model):
-        value = value.pk
-    if isinstance(value, Enum):
-        value = value.value
-    if not isinstance(value, str | int | UUID):
-        raise ConfigurationError(
-            f"The rate_key of step {step.name!r} must give a string, an integer, a UUID or a saved model "
-            f"instance, got {type(value).__name__}."
-        )
-    return str(value)
-
-
-def _select_arguments(function: Callable[..., object], values: Mapping[str, Any]) -> Mapping[str, Any]:
+def select_arguments(function: Callable[..., object], values: Mapping[str, Any]) -> Mapping[str, Any]:
     parameters = read_signature(function).parameters
     if any(one.kind is Parameter.VAR_KEYWORD for one in parameters.values()):
         return values

@@ -28,7 +28,7 @@ from typing import Any, Literal, Unpack, cast
 from django_belay import conf
 from django_belay._api import control, enqueue, messages
 from django_belay._api.async_wrappers import make_async
-from django_belay._api.boundary import replay
+from django_belay._api.boundary import replay, running
 from django_belay._api.control import (
     check_id,
     clear_signal,
@@ -39,7 +39,6 @@ from django_belay._api.control import (
     signals,
     steer,
 )
-from django_belay._api.fork import insert_fork
 from django_belay._api.messages import Receipt, send
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.step_rates import add_unwoken_jobs
@@ -184,7 +183,7 @@ def fork(
         PayloadErased: The job, or a child job that the fork would keep, was erased.
     """
     return JobHandle.of_insertion(
-        insert_fork(control.resolve_id(job_id), from_step, budget, force=force, replace=replace)
+        running.insert_fork(control.resolve_id(job_id), from_step, budget, force=force, replace=replace)
     )
 
 

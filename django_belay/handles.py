@@ -12,8 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay._api import control, results
 from django_belay._api.async_wrappers import make_async_method
-from django_belay._api.boundary import replay
-from django_belay._api.fork import insert_fork
+from django_belay._api.boundary import replay, running
 from django_belay._api.messages import Receipt, send_message
 from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
@@ -214,7 +213,7 @@ class JobHandle(Generic[R_co]):
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
         self._require_insert()
         return JobHandle.of_insertion(
-            insert_fork(control.resolve_id(self.id), from_step, budget, force=force, replace=replace)
+            running.insert_fork(control.resolve_id(self.id), from_step, budget, force=force, replace=replace)
         )
 
     def replay(self) -> Replay:

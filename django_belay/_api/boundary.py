@@ -1,6 +1,7 @@
-"""The boundary at which the API loads the code that runs jobs.
+"""The boundaries at which the API loads more than it takes to define jobs.
 
-Use ``running`` only if the caller is in a job, or is about to run one. Workers and ``drain()`` load it beforehand.
+``writes`` comes with the storage backend, which is opened for the first call that needs it. Use ``running`` only if
+the caller is in a job, or is about to replay or fork one. Workers and ``drain()`` load it beforehand.
 """
 
 from __future__ import annotations
@@ -12,19 +13,26 @@ from django_belay.engine.caller.current import current_attempt, join_submitter
 from django_belay.engine.replay_report import Replay
 from django_belay.utils.boundary import Boundary
 
-__all__ = ["find_running_job", "replay", "running"]
+__all__ = ["find_running_job", "replay", "running", "writes"]
 
 
-def _load() -> ModuleType:
+def _load_running() -> ModuleType:
     from django_belay._api import running
 
     return running
 
 
+def _load_writes() -> ModuleType:
+    from django_belay.storage.base import writes
+
+    return writes
+
+
 if TYPE_CHECKING:
     from django_belay._api import running
+    from django_belay.storage.base import writes
 else:
-    running = Boundary(_load)
+    running, writes = Boundary(_load_running), Boundary(_load_writes)
 
 
 def find_running_job() -> running.RunningJob | None:

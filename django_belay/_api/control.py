@@ -11,8 +11,8 @@ from django.utils.functional import SimpleLazyObject
 
 from django_belay import conf
 from django_belay._api import legacy, parking
-from django_belay._api.boundary import find_running_job
-from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
+from django_belay._api.boundary import find_running_job, writes
+from django_belay._api.outcome_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import validation
 from django_belay.contract.actions import Action, Cancel, Erase, Reschedule, Retry, Unfreeze
@@ -31,7 +31,7 @@ from django_belay.records.reserved import (
     RECEIPT_SCOPE,
     STATE_SIGNAL,
 )
-from django_belay.storage.base import Controlled, continuations, writes
+from django_belay.storage.base import Controlled, continuations
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")

@@ -16,7 +16,7 @@ from django.utils.crypto import salted_hmac
 
 from django_belay import conf
 from django_belay._api import saved_models
-from django_belay._api.boundary import find_running_job, running
+from django_belay._api.boundary import find_running_job, running, writes
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
@@ -32,7 +32,6 @@ from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
-from django_belay.storage.base.writes import Enqueue
 
 #: Part of the unique keys of stored jobs, so it must not change.
 _KEY_SALT = "django_belay._api.replayed_enqueues"
@@ -228,9 +227,9 @@ def insert_rows(
 
     sources = conf.meta_sources()
     if not sources:
-        return client.insert(Enqueue(jobs, **options), now=now, then=after_insert)
+        return client.insert(writes.Enqueue(jobs, **options), now=now, then=after_insert)
     with wrap_insert(jobs, sources) as outgoing:
-        insertion = client.insert(Enqueue(outgoing.jobs, **options), now=now, then=after_insert)
+        insertion = client.insert(writes.Enqueue(outgoing.jobs, **options), now=now, then=after_insert)
         outgoing.inserted = insertion.results
     return insertion
 

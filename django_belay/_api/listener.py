@@ -12,7 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from asgiref.sync import sync_to_async
 
@@ -20,7 +20,9 @@ from django_belay import conf
 from django_belay.contract.notification import Ended
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.storage.base import Listener
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Listener
 
 #: How long a waiter stays registered for notifications. It renews the registration halfway through.
 REGISTRATION_TTL_S = 60.0

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
-from django_belay._api.boundary import find_running_job
+from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_enqueued
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
@@ -26,7 +26,6 @@ from django_belay.parsing.durations import Duration
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base.continuations import find_job
-from django_belay.storage.base.writes import Send, Sent
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]
@@ -37,7 +36,7 @@ CHECK_JOB_S = 0.1
 class Receipt:
     """The result of sending a message."""
 
-    def __init__(self, get_sent: Callable[[], Sent]) -> None:
+    def __init__(self, get_sent: Callable[[], writes.Sent]) -> None:
         self._get_sent = get_sent
         self._check_job_at = 0.0
 
@@ -101,7 +100,7 @@ class Receipt:
         )
 
 
-def _find_reply(sent: Sent) -> Signal | None:
+def _find_reply(sent: writes.Sent) -> Signal | None:
     receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
     return receipt if receipt is not None and "reply" in receipt.payload else None
 
@@ -161,23 +160,23 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     )
 
 
-def _build(to: Recipient, payload: JSON, key: str | None) -> Send:
+def _build(to: Recipient, payload: JSON, key: str | None) -> writes.Send:
     if isinstance(to, NewJob):
         [to] = keep_former_keys([to], find_held_keys)
     target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (to(), None)
     message_id = secrets.token_hex(16) if key is None else digest(key)
-    return Send(target, start, message_id, payload, is_keyed=key is not None)
+    return writes.Send(target, start, message_id, payload, is_keyed=key is not None)
 
 
-def _skip(write: Send) -> Receipt:
+def _skip(write: writes.Send) -> Receipt:
     storage = storage_for_client().storage
-    return Receipt(lambda: Sent(write.find_inbox(storage, was_sent=True)[0], write.message_id, None))
+    return Receipt(lambda: writes.Sent(write.find_inbox(storage, was_sent=True)[0], write.message_id, None))
 
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     client, write = storage_for_client(), _build(to, payload, key)
 
-    def follow_up(sent: Sent) -> Sent:
+    def follow_up(sent: writes.Sent) -> writes.Sent:
         if write.start and sent.inserted:
             send_job_enqueued([write.start], sent.inserted)
         for hook in after_insert_hooks:

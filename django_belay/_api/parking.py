@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import time
+from typing import TYPE_CHECKING
 
 from django_belay import conf
+from django_belay._api.boundary import writes
 from django_belay.contract.actions import Action, Cancel, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.job import RunStatus
 from django_belay.contract.names import job_scope
 from django_belay.db import storage_for_client
 from django_belay.exceptions import StorageError
 from django_belay.records.reserved import IN_PLACE, PARK_REQUEST
-from django_belay.storage.base import Controlled, Storage, writes
+from django_belay.storage.base import Controlled
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 #: How long to wait for the runs to park. A worker that gets no notifications notices within ``IDLE_POLL``.
 TIMEOUT_S = 0.6

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django_belay import _rate_options
+from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
+from django_belay._api.step_limit import get_limit
 from django_belay._compat import django_values
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
@@ -27,6 +28,7 @@ __all__ = [
     "call_step",
     "get_async_context",
     "get_context",
+    "insert_fork",
     "list_blocked",
     "note_data_to_save",
     "note_saved",
@@ -67,7 +69,7 @@ def call_step(
         arguments,
         None
         if definition.rate is None
-        else _rate_options.get_limit(definition, attempt.services.options.rates, signature, arguments),
+        else get_limit(definition, attempt.services.options.rates, signature, arguments),
     )
     if timeout is not None:
         limit = await_with_timeout if definition.is_async else partial(call_with_timeout, attempt)

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.parsing import hint_for
 from django_belay.records.step_limits import StepLimit, get_pause_prefix, get_signatures
-from django_belay.storage.base import QueueStats, Storage
+from django_belay.storage.base import QueueStats
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 
 def add_unwoken_jobs(stats: Sequence[QueueStats], storage: Storage, now: datetime) -> list[QueueStats]:

@@ -16,7 +16,7 @@ from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.safestring import SafeString
 
-from .payload import sanitize
+from .boundary import pages
 
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
 UNROUTABLE_NAMES: Final = frozenset({"", ".", ".."})
@@ -77,5 +77,5 @@ def parse_digits(text: str, *, max_digits: int = 18) -> int | None:
 
 def link(text: object, url: str) -> SafeString:
     """Render a link, or only the text if ``url`` is empty."""
-    label = text if isinstance(text, SafeString) else sanitize(str(text))
+    label = text if isinstance(text, SafeString) else pages.payload.sanitize(str(text))
     return format_html('<a href="{}">{}</a>', url, label) if url else format_html("{}", label)

@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
 
 from django_belay.contract.job import Job
 from django_belay.contract.state import State
-
-#: The reason recorded when a workflow job is cancelled because a dependency did not succeed.
-DOOMED: Final = "dependency_failed"
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -28,14 +24,6 @@ class Member:
     def of(cls, job: Job) -> Member:
         deps, ignore = tuple(job.wf_deps), tuple(job.wf_ignore)
         return cls(job_id=job.id, name=job.wf_name, state=job.state, deps=deps, ignore=ignore)
-
-
-def is_doomed(job: Job) -> bool:
-    """Return whether the job was cancelled automatically because a dependency did not succeed."""
-    match job.errors:
-        case [*_, {"reason": str(reason)}]:
-            return job.state == "cancelled" and reason == DOOMED
-    return False
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

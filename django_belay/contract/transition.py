@@ -6,8 +6,8 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
+from django_belay.contract.doom import DOOMED
 from django_belay.contract.outcome import Changes
-from django_belay.contract.settlement import DOOMED
 from django_belay.contract.state import State
 
 

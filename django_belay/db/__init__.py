@@ -21,12 +21,13 @@ from django_belay.db.transactions import CallersTransaction as CallersTransactio
 from django_belay.deferred import Deferred
 from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import active_run
-from django_belay.storage.base import Inserted, Storage
-from django_belay.storage.base.rollups import RollupStore
-from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.base import Inserted
 
 if TYPE_CHECKING:
     from django_belay.db.outbox.client import Outbox
+    from django_belay.storage.base import Storage
+    from django_belay.storage.base.rollups import RollupStore
+    from django_belay.storage.base.writes import Enqueue
 
 #: Set at the first HTTP request. From then on, the writes of this process never wait for a journal owner.
 serves_requests = Event()

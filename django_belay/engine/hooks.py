@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried
-from django_belay.engine.telemetry import worker_log
 from django_belay.storage.base import Ack, AckResult, Applied, Inserted
 from django_belay.storage.base.job_transaction import WatchBlock, WatchedCallbacks, WatchedTransaction
 
@@ -96,13 +95,3 @@ class Hooks:
     watch_block: WatchBlock | None = None
     describe_instance: Callable[[Any], Any] = lambda instance: instance
     load_instance: Callable[[Any], Any] = lambda reference: reference
-
-
-def call_hook(hook: Callable[..., None] | None, *args: Any) -> None:
-    """Call a hook if it is set, logging and suppressing any exception."""
-    if hook is None:
-        return
-    try:
-        hook(*args)
-    except BaseException:  # Even SystemExit from a signal receiver must not change the job's outcome.
-        worker_log.exception("Ignoring an exception raised by hook %r.", hook)

@@ -174,7 +174,8 @@ def _read_meta_keys(root: Section, key: str, default: None) -> tuple[str, ...] |
     return root.names(key, (), hint="Use a list of keys of meta.") if key in root.values else default
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+# Only instances of subclasses are compared or displayed. Generating those methods here would slow down every start.
+@dataclass(slots=True, kw_only=True, frozen=True, repr=False, eq=False)
 class BaseSettings:
     """The top-level settings, which both ``conf.Settings`` and ``WorkerOptions`` inherit.
 

@@ -17,19 +17,21 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from contextvars import ContextVar
 from datetime import datetime
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.engine.hooks import call_hook
+from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
-from django_belay.records.job_log import LogMessage
 from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
 from django_belay.registry import JobDefinition
-from django_belay.storage.base import Storage
+
+if TYPE_CHECKING:
+    from django_belay.records.job_log import LogMessage
+    from django_belay.storage.base import Storage
 
 
 class Interrupted(Cancel):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from django_belay.contract.admission import Partition
 from django_belay.contract.job import Job, NewJob
@@ -11,8 +12,11 @@ from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError
 from django_belay.records.reserved import DEBOUNCE_NEXT
 from django_belay.registry import JobDefinition, registry
-from django_belay.storage.base import Inserted, JobFilter, Storage
+from django_belay.storage.base import Inserted, JobFilter
 from django_belay.utils.log import get_logger
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 logger = get_logger("django_belay.client")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from django_belay.contract.job import Job
@@ -66,3 +67,13 @@ def job_log_fields(
         fields["belay_outcome"] = outcome_name(outcome)
         fields["belay_duration_s"] = duration_s
     return fields
+
+
+def call_hook(hook: Callable[..., None] | None, *args: Any) -> None:
+    """Call a hook if it is set, logging and suppressing any exception."""
+    if hook is None:
+        return
+    try:
+        hook(*args)
+    except BaseException:  # Even SystemExit from a signal receiver must not change the job's outcome.
+        worker_log.exception("Ignoring an exception raised by hook %r.", hook)

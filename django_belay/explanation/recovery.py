@@ -8,8 +8,8 @@ from collections.abc import Collection, Sequence
 from django.utils.translation import gettext as _
 
 from django_belay.contract.actions import Retry
+from django_belay.contract.doom import DOOMED
 from django_belay.contract.error_entry import MISMATCH
-from django_belay.contract.settlement import DOOMED
 from django_belay.records import cleanup, resumption
 from django_belay.records.compensations import find_undone_step, get_step_name
 from django_belay.records.fork import failed_steps, list_points

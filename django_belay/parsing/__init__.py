@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import difflib
 import json
-import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from decimal import Decimal
-from fractions import Fraction
 from functools import cache
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo, available_timezones
@@ -272,13 +270,14 @@ def parse_rate(text: str) -> tuple[int, int]:
     if len(parts) != 2 or not all(map(clean, parts)):
         raise _invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
     if "." in parts[0] and not _ONE_GROUP.fullmatch(clean(parts[0])):
-        number, period_s = Fraction(parse_number(parts[0])), parse_period(parts[1])
+        number, period_s = parse_number(parts[0]), parse_period(parts[1])
+        numerator, denominator = number.as_integer_ratio()
         if 0 < number < 1:
-            return 1, math.ceil(period_s / number)
-        if number > 1 and number.denominator > 1:  # The exact rate allows a larger burst.
+            return 1, -(-period_s * denominator // numerator)  # Rounded up.
+        if number > 1 and denominator > 1:  # The exact rate allows a larger burst.
             lower, exact = (
                 f"{int(number)}/{period_s}s",
-                f"{number.numerator}/{number.denominator * period_s}s",
+                f"{numerator}/{denominator * period_s}s",
             )
             raise _invalid(text, f"must have a whole number, or one below 1. Write {lower} or {exact}.")
     try:

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from django_belay.contract.doom import DOOMED
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.contract.settlement import DOOMED
 from django_belay.exceptions import BudgetExceeded, ChildrenFailed, JobCancelled, JobFailed
 from django_belay.records.reserved import ERASED_MARKER
 

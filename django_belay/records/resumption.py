@@ -22,14 +22,12 @@ from django_belay.records.compensations import find_undone_step, list_compensati
 from django_belay.records.final_work import list_withdrawn
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import CLEANUP, FORCED
+from django_belay.records.retry_reasons import HANDLER_REASON, describe_undone
 from django_belay.records.shared_compensations import SHARED
 from django_belay.records.step_history import read_value
 
 #: The prefix of a ``COMPENSATING`` step that the job has continued after.
 RESUMED: Final = CLEANUP + "resumed:"
-#: The starts of two reasons to refuse a retry. Journals store the reasons, and ``Controlled.code`` reads their starts.
-UNDONE_REASON: Final = "its work was undone"
-HANDLER_REASON: Final = "its exception handler"
 
 
 def find_refusal(
@@ -68,10 +66,6 @@ def find_handler_refusal(action: Retry, job: Job, steps: Sequence[Step]) -> str 
     if handled is None or (action.force and handled.can_force):
         return None
     return f"{HANDLER_REASON} {handled.action}. {handled.advise(job.id, steps)} {RETRY_HINT}"
-
-
-def describe_undone(job_id: int) -> str:
-    return f'{UNDONE_REASON}, or may have been. To fork or continue it, see "belay_jobs show {job_id}"'
 
 
 def get_renames(action: Retry) -> dict[str, str]:

@@ -11,7 +11,7 @@ from typing import Any
 from asgiref.sync import async_to_sync, iscoroutinefunction
 
 from django_belay import conf
-from django_belay._api.run_signals import task_listeners
+from django_belay._api.outcome_signals import task_listeners
 from django_belay._api.timezones import to_project_time
 from django_belay._compat.django import set_return_value
 from django_belay.conf.exception_paths import find_paths

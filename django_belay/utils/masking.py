@@ -7,6 +7,7 @@ the job and appear in backups and the admin.
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Final
 
 MASK: Final = "***"
@@ -27,43 +28,49 @@ _KEY: Final = (
 # Groups use the atomic form, (?>(?:…)*), because (?:…)*+ can match too much before Python 3.11.5.
 _QUOTED: Final = r"""(?:"(?>(?:[^"\\]++|\\[\s\S])*)"?|'(?>(?:[^'\\]++|\\[\s\S])*)'?)"""
 _INNER: Final = rf"""[\[({{] (?>(?: {_QUOTED} | [^"'\])}}] )*) [\])}}]?"""
-_PAIR: Final = re.compile(
-    rf"""
-    (   {_KEY} [\w-]{{0,32}} \\{{0,4}} ["']? \]? \s{{0,4}} (?:=>|%3D|[=:!]=|[=:]) [ \t]{{0,4}} \\{{0,4}}  # password=…
-    |   (?<!-)--[\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["']? ,? \s{{1,4}}                  # --password …
-    |   \( b?["'] [\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["'] , \s{{0,4}}                  # ('password', …)
-    )
-    (?: [bfru]{{0,2}} {_QUOTED}                                                       # "…", b"…"
-    |   [\[({{] (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*) [\])}}]?              # ["…", ("…", …)]
-    # The closing parenthesis is optional because a traceback may show only the first line of a call.
-    |   [\w.]{{1,64}}+ \( (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*) \)?       # Secret(value="…")
-    |   (?:(?:bearer|basic|token)\s{{1,4}})? [^\s,;&)\]}}"']++
-    )
-    """,
-    re.IGNORECASE | re.VERBOSE,
-)
-_HEADER: Final = re.compile(r"((?:authorization|cookie):[ \t]{0,4})[^\r\n\"']++", re.IGNORECASE)
-_ELEMENT: Final = re.compile(
-    rf"(<[\w:.-]{{0,32}}{_KEY}[\w.-]{{0,32}}(?:\s[^<>]{{0,128}})?>)[^<]++(?=</)", re.IGNORECASE
-)
-_PEM: Final = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?>(?:[^-]++|-(?!----))*)")
-# Secrets without a key name: a bare Authorization header value, and a token used as a URL's user name.
-_BEARER: Final = re.compile(
-    r"(\b(?:bearer|basic)\s{1,4})(?=[^\s\"',;]{0,64}[\d=])[^\s\"',;\\]{8,}+", re.IGNORECASE
-)
+# A token that is used as a URL's user name.
 _USER: Final = re.compile(r"""(://)[^\s/:@"']{20,256}+(?=@)""")
 _URL: Final = re.compile(r"""(://[^\s/:"']{0,256}:)[^\s/"']{1,4096}(?=@)""")
 # A URL password with an unescaped slash. The lookahead excludes a port followed by a path.
 _URL_SLASH: Final = re.compile(r"""(://[^\s/:@"'\[]{0,256}:)(?!\d{1,5}[/?\#])[^\s@"']{1,4096}+(?=@)""")
 _NAME: Final = re.compile(_KEY, re.IGNORECASE)
-_KEYED: Final = (_HEADER, _PAIR, _ELEMENT, _PEM, _BEARER)
 _URLS: Final = (_URL, _URL_SLASH, _USER)
-#: Every pattern in _KEYED needs one of these substrings, so a cheap search lets most messages skip them.
+#: Every pattern of _compile_keyed() needs one of these substrings, so a cheap search lets most messages skip them.
 _KEYWORDS: Final = (
     "pass", "pwd", "secret", "token", "jwt", "credential", "authorization", "cookie", "signature", "session",
     "bearer", "basic", "?key=", "&key=", "?sig=", "&sig=",
     *(f"{prefix}{separator}key" for prefix in _KEY_PREFIXES for separator in ("", " ", "_", "-")),
 )  # fmt: skip
+
+
+@cache
+def _compile_keyed() -> tuple[re.Pattern[str], ...]:
+    """Return the patterns that need a keyword. Compiling them is slow, and most processes never have to."""
+    pair = re.compile(
+        rf"""
+        (   {_KEY} [\w-]{{0,32}} \\{{0,4}} ["']? \]? \s{{0,4}} (?:=>|%3D|[=:!]=|[=:]) [ \t]{{0,4}} \\{{0,4}}  # password=…
+        |   (?<!-)--[\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["']? ,? \s{{1,4}}                  # --password …
+        |   \( b?["'] [\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["'] , \s{{0,4}}                  # ('password', …)
+        )
+        (?: [bfru]{{0,2}} {_QUOTED}                                                       # "…", b"…"
+        |   [\[({{] (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*) [\])}}]?              # ["…", ("…", …)]
+        # The closing parenthesis is optional because a traceback may show only the first line of a call.
+        |   [\w.]{{1,64}}+ \( (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*) \)?       # Secret(value="…")
+        |   (?:(?:bearer|basic|token)\s{{1,4}})? [^\s,;&)\]}}"']++
+        )
+        """,
+        re.IGNORECASE | re.VERBOSE,
+    )
+    header = re.compile(r"((?:authorization|cookie):[ \t]{0,4})[^\r\n\"']++", re.IGNORECASE)
+    element = re.compile(
+        rf"(<[\w:.-]{{0,32}}{_KEY}[\w.-]{{0,32}}(?:\s[^<>]{{0,128}})?>)[^<]++(?=</)", re.IGNORECASE
+    )
+    pem = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?>(?:[^-]++|-(?!----))*)")
+    # A bare Authorization header value.
+    bearer = re.compile(
+        r"(\b(?:bearer|basic)\s{1,4})(?=[^\s\"',;]{0,64}[\d=])[^\s\"',;\\]{8,}+", re.IGNORECASE
+    )
+    return header, pair, element, pem, bearer
 
 
 def is_secret_name(key: str) -> bool:
@@ -75,7 +82,7 @@ def mask_secrets(text: str) -> str:
     """Replace passwords in URLs and the values of keys such as ``api_key`` with ``***``."""
     folded = text.casefold()
     has_keyword = any(word in folded for word in _KEYWORDS)
-    for pattern in (*_KEYED, *_URLS) if has_keyword else _URLS:
+    for pattern in (*_compile_keyed(), *_URLS) if has_keyword else _URLS:
         text = pattern.sub(rf"\g<1>{MASK}", text)
     return text
 

@@ -25,9 +25,10 @@ from django_belay._api.results import (
 )
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
+from django_belay.contract.doom import is_doomed
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
-from django_belay.contract.settlement import Member, is_doomed
+from django_belay.contract.settlement import Member
 from django_belay.contract.state import INCOMPLETE, State, is_terminal
 from django_belay.contract.validation import check_name
 from django_belay.contract.workflow_graph import retriable

@@ -46,6 +46,7 @@ IMPORTERS = {
 IMPORTS = {
     "__init__.py:__getattr__": "a fixed table of lazy imports",
     "testing/__init__.py:__getattr__": "a fixed table of lazy imports",
+    "storage/base/__init__.py:__getattr__": "a fixed table of lazy imports",
     "db/__init__.py:_load": "one of the three provider modules",
     "apps.py:_is_belay_backend": "the TASKS setting",
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",

@@ -26,7 +26,7 @@ from django_belay.exceptions import Conflict
 from django_belay.failures import CANCELLED_AGAIN, PAYLOAD_ERASED
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
-from django_belay.records.resumption import HANDLER_REASON
+from django_belay.records.retry_reasons import HANDLER_REASON
 from django_belay.storage.base import Controlled, ReasonCode
 
 from .definitions import NO_SIGNAL, Action, with_links

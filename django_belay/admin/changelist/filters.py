@@ -19,7 +19,6 @@ from rangefilter.filters import DateTimeRangeFilter
 from django_belay import conf
 from django_belay.admin.base import has_perm
 from django_belay.admin.boundary import pages
-from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import parse_digits
 from django_belay.contract.state import INCOMPLETE, to_stored_state
 from django_belay.models import Cron, JobState, retrying_condition
@@ -85,7 +84,7 @@ class ChoiceFilter(JobListFilter):
             yield {
                 "selected": value == self.value,
                 "query_string": changelist.get_query_string({self.parameter: value}, remove),
-                "display": sanitize(str(label)),
+                "display": pages.payload.sanitize(str(label)),
             }
 
 

@@ -24,8 +24,8 @@ from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens
 from django_belay.admin.payload import Payload, build_payload, format_name, sanitize
+from django_belay.contract.doom import DOOMED
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
-from django_belay.contract.settlement import DOOMED
 from django_belay.explanation.errors import get_errors
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.timers import get_until

@@ -14,7 +14,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
 from django_belay import conf
-from django_belay._api.run_signals import task_listeners
+from django_belay._api.outcome_signals import task_listeners
 from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key

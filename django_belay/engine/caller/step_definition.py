@@ -34,7 +34,7 @@ def check_step_name(name: object) -> None:
         )
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class StepDefinition:
     """A ``@step`` function and its options.
 

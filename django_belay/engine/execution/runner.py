@@ -34,14 +34,13 @@ from django_belay.engine.durable.waits.child_waits import park_again
 from django_belay.engine.durable.waits.failed_children import note_unfreeze
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
-from django_belay.engine.hooks import call_hook
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.log_writer import LogWriter, may_keep_log
 from django_belay.engine.outcomes import build_error_entry
 from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.shared_keys import warn_about_shared_partition
-from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
 from django_belay.records.batch import decode_arguments

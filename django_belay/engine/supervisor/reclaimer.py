@@ -19,12 +19,12 @@ from django_belay.contract.outcome import Failed, Frozen, Outcome, Retried
 from django_belay.contract.state import format_state
 from django_belay.engine.accidents import classify_expired_lease
 from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure
-from django_belay.engine.hooks import StoredOutcome, call_hook
+from django_belay.engine.hooks import StoredOutcome
 from django_belay.engine.outcomes import default_delay
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.clock_check import ClockCheck
 from django_belay.engine.supervisor.tasks import run_tasks
-from django_belay.engine.telemetry import job_log_fields, sweeper_log
+from django_belay.engine.telemetry import call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import BelayError, Unavailable
 from django_belay.storage.base import Ack, Applied, Reclaimed
 

@@ -20,9 +20,10 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.concurrency.blocking import BlockingCalls, call_sync
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
-from django_belay.engine.hooks import Hooks, call_hook
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
 from django_belay.engine.services import Services
+from django_belay.engine.telemetry import call_hook
 from django_belay.storage.base import Ack
 
 MAX_BLOCKING_THREADS = 8

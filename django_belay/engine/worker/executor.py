@@ -12,12 +12,11 @@ from django_belay.contract.job import LeaseKey
 from django_belay.contract.outcome import Failed
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import DecidedRun, Runner
-from django_belay.engine.hooks import call_hook
 from django_belay.engine.isolated.executor import IsolatedExecutor
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import AsyncRun, Interruption, Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import call_hook, worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.async_executor import AsyncExecutor
 from django_belay.engine.worker.leases import LeaseTracker

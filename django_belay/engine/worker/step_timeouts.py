@@ -13,9 +13,9 @@ from time import monotonic
 from typing import Any
 
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.hooks import call_hook
 from django_belay.engine.loop import Loop
 from django_belay.engine.run import Interruption, Resource, Run
+from django_belay.engine.telemetry import call_hook
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import StepTimeout, Timeout
 

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import Inbox, has_continued
-from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.base import JobFilter
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 
 def follow(storage: Storage, job: Job) -> Job:

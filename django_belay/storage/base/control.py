@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 from django_belay.contract.actions import Action
 from django_belay.contract.state import State
-from django_belay.records.resumption import HANDLER_REASON, UNDONE_REASON, describe_undone
+from django_belay.records.retry_reasons import HANDLER_REASON, UNDONE_REASON, describe_undone
 
 ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "undone", "other"]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
-from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.base import JobFilter
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 
 def list_missed_undos(storage: Storage, kind: str) -> list[str]:

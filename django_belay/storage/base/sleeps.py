@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from django_belay.contract import envelope
 from django_belay.records.reserved import RETRYING_SCOPE, SLEEP
 from django_belay.records.wait_record import is_same_time, parse_utc_timestamp
-from django_belay.storage.base import Controlled, JobFilter, Storage
+from django_belay.storage.base import Controlled, JobFilter
 from django_belay.storage.base.control import SLEEP_REASON
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 
 def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> Iterator[Controlled]:

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from operator import attrgetter
-from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
 from django_belay.contract.actions import Action, Cancel, Reschedule, Retry
+from django_belay.contract.doom import is_doomed
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import job_scope
-from django_belay.contract.settlement import Member, is_doomed
+from django_belay.contract.settlement import Member
 from django_belay.contract.state import is_terminal
 from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient, WorkflowNotFound
@@ -26,10 +27,13 @@ from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, DIVERGED_SCOPE, MISSED_UNDOS_SCOPE, RECEIPT_SCOPE
 from django_belay.records.resumption import find_handler_refusal
 from django_belay.records.shared_budget import shares_budget
-from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
+from django_belay.storage.base import Controlled, Inserted, NewStep
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.missed_undos import list_missed_undos
 from django_belay.storage.base.sleeps import reject_sleeping
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 T = TypeVar("T")
 _get_key = attrgetter("unique_key")

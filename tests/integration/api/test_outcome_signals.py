@@ -120,8 +120,8 @@ def test_sweeper_command_reports_a_reclaim(finished):
 def test_nothing_is_read_or_awaited_without_receivers(monkeypatch):
     assert not signal_hooks().wants_outcome(jobs.echo.kind)
     handle, reads = jobs.echo.enqueue(1), []
-    monkeypatch.setattr("django_belay._api.run_signals.task_listeners", {})
-    monkeypatch.setattr("django_belay._api.run_signals.storage_for_client", lambda: reads.append(1))
+    monkeypatch.setattr("django_belay._api.outcome_signals.task_listeners", {})
+    monkeypatch.setattr("django_belay._api.outcome_signals.storage_for_client", lambda: reads.append(1))
     assert handle.cancel().done
     assert reads == []
 

@@ -21,10 +21,9 @@ from django_belay.engine.durable.calls.identities import list_digests, list_kind
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.history.steps import foreign_step_error
-from django_belay.engine.hooks import call_hook
 from django_belay.engine.keys import keep_former_keys
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
-from django_belay.engine.telemetry import format_count
+from django_belay.engine.telemetry import call_hook, format_count
 from django_belay.exceptions import (
     ChildrenGone,
     Conflict,

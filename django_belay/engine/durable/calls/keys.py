@@ -22,7 +22,8 @@ from django_belay.contract.job import Job, Step
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import Steps
-from django_belay.engine.hooks import Hooks, call_hook
+from django_belay.engine.hooks import Hooks
+from django_belay.engine.telemetry import call_hook
 from django_belay.records.call_keys import KEY_FIELD, UNUSED_FIELD, KeyRecord, find_key_records
 from django_belay.records.compensations import Unfinished, find_undone_step
 from django_belay.records.reserved import CALL_KEY, FAILED, RETRY

@@ -15,7 +15,8 @@ from typing import Any, Protocol, TypeVar
 
 from asgiref.sync import sync_to_async
 
-from django_belay.engine.hooks import Hooks, call_hook
+from django_belay.engine.hooks import Hooks
+from django_belay.engine.telemetry import call_hook
 from django_belay.storage.base.job_transaction import find_job_transaction
 
 T = TypeVar("T")

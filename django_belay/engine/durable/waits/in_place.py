@@ -10,8 +10,8 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from django_belay.engine.durable.waits.base import Wait, get_deadline, merge_signals
-from django_belay.engine.hooks import call_hook
 from django_belay.engine.legacy import in_place as legacy
+from django_belay.engine.telemetry import call_hook
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
