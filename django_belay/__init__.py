@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from django_belay.client import aget as aget_job
     from django_belay.client import get as get_job
     from django_belay.deferred import Deferred
-    from django_belay.engine.durable.cleanup.compensations import Compensation
-    from django_belay.engine.durable.context.async_context import AsyncJobContext
-    from django_belay.engine.durable.context.chunk_context import ChunkContext
-    from django_belay.engine.durable.context.sync_context import JobContext
-    from django_belay.engine.durable.waits.messages import Message
+    from django_belay.engine.contexts.async_context import AsyncJobContext
+    from django_belay.engine.contexts.chunk_context import ChunkContext
+    from django_belay.engine.contexts.compensation import Compensation
+    from django_belay.engine.contexts.message import Message
+    from django_belay.engine.contexts.sync_context import JobContext
     from django_belay.jobs import JobFunction, job
     from django_belay.steps import (
         apatched,
@@ -87,11 +87,11 @@ __all__ = [
 _LAZY = {
     "batches": ["Batch"],
     "deferred": ["Deferred"],
-    "engine.durable.cleanup.compensations": ["Compensation"],
-    "engine.durable.context.async_context": ["AsyncJobContext"],
-    "engine.durable.context.chunk_context": ["ChunkContext"],
-    "engine.durable.context.sync_context": ["JobContext"],
-    "engine.durable.waits.messages": ["Message"],
+    "engine.contexts.compensation": ["Compensation"],
+    "engine.contexts.async_context": ["AsyncJobContext"],
+    "engine.contexts.chunk_context": ["ChunkContext"],
+    "engine.contexts.sync_context": ["JobContext"],
+    "engine.contexts.message": ["Message"],
     "jobs": ["JobFunction", "job"],
     "steps": [
         "apatched",

@@ -31,9 +31,9 @@ from django_belay.parsing.durations import Duration
 from django_belay.registry import JobOptions
 
 if TYPE_CHECKING:
+    from django_belay.engine.contexts.async_context import AsyncJobContext
+    from django_belay.engine.contexts.sync_context import JobContext
     from django_belay.engine.durable.attempt import Attempt
-    from django_belay.engine.durable.context.async_context import AsyncJobContext
-    from django_belay.engine.durable.context.sync_context import JobContext
 
 __all__ = [
     "StepInfo",

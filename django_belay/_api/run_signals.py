@@ -26,7 +26,7 @@ from django_belay.engine.hooks import Hooks, StoredOutcome
 from django_belay.engine.telemetry import call_hook, outcome_name
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.contexts.sync_context import JobContext
 
 
 def signal_hooks() -> Hooks:

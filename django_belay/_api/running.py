@@ -11,13 +11,14 @@ from django_belay._api.replay import replay
 from django_belay._api.step_limit import get_limit
 from django_belay._compat import django_values
 from django_belay.engine.caller.step_definition import StepDefinition
+from django_belay.engine.contexts.async_context import get_async_context
+from django_belay.engine.contexts.sync_context import get_context
+from django_belay.engine.durable import operations  # noqa: F401 - loaded with the rest, for ctx
 from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.next_call import was_next
 from django_belay.engine.durable.calls.step_call import StepCall
-from django_belay.engine.durable.context.async_context import get_async_context
-from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.durable.running_job import EnqueueCall, RunningJob, note_data_to_save, note_saved
 from django_belay.engine.durable.waits.deadlocks import list_blocked
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout

@@ -19,7 +19,7 @@ from django_belay.storage.base import Ack, AckResult, Applied, Inserted
 from django_belay.storage.base.job_transaction import WatchBlock, WatchedCallbacks, WatchedTransaction
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.contexts.sync_context import JobContext
     from django_belay.engine.run import Run
 
 _NO_CONTEXT = nullcontext()

@@ -24,7 +24,7 @@ from django_belay.parsing.settings import Section, setting
 from django_belay.records.retention import RetentionPolicy
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.contexts.sync_context import JobContext
 
 Backoff: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 CallNext: TypeAlias = Callable[["JobContext"], Any]

@@ -20,8 +20,8 @@ from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
+from django_belay.engine.contexts.sync_context import JobContext, get_attempt
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.inputs.signatures import read_signature

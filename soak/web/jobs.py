@@ -12,7 +12,7 @@ from functools import partial
 from django.db import connection
 
 from django_belay import client, job, step
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.exceptions import SignalTimeout
 from soak.driver.rows import CRASH
 from soak.worker.effects import record_effect

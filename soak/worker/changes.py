@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from django_belay import Debounce, client, current_context, patched, step
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.exceptions import Fail
 
 from .effects import record_effect

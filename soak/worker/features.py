@@ -18,8 +18,8 @@ from django.db import transaction
 
 from django_belay import client, job, step
 from django_belay.engine.caller.current import current_attempt
-from django_belay.engine.durable.context.async_context import AsyncJobContext
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.async_context import AsyncJobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.exceptions import Cancel
 
 from .effects import record_effect

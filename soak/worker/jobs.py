@@ -9,7 +9,7 @@ from typing import Any
 from django.db import connection, transaction
 
 from django_belay import Cost, job
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 
 from . import changes, features  # noqa: F401 - registers their jobs
 from .effects import record_effect

@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from django_belay import approvals, client, job, step
 from django_belay.engine.caller.current import current_attempt
-from django_belay.engine.durable.context.sync_context import get_context
+from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.legacy.in_place import MIN_RECORDS
 from django_belay.exceptions import SignalTimeout
 

@@ -223,7 +223,7 @@ def test_dynamic_sql_is_detected(text: str, is_caught: bool) -> None:
 def test_loggers_escape_their_arguments() -> None:
     """Package loggers must come from ``get_logger()``. Job loggers belong to the project."""
     assert find_locations(lambda _, node: _called(node) == "getLogger") == {
-        "utils/log.py:get_logger", "engine/durable/context/sync_context.py:log", "engine/durable/context/chunk_context.py:log",
+        "utils/log.py:get_logger", "engine/contexts/sync_context.py:log", "engine/contexts/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "engine/durable/context/log_capture.py:handle", "engine/durable/context/log_capture.py:_store",  # These only read.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",

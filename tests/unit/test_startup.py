@@ -24,14 +24,14 @@ django.setup()
 
 from django.contrib import admin
 from django.core import checks
-from django_belay import job, step
+from django_belay import *
 
 @step
 def charge(order_id: int) -> int:
     return order_id
 
 @job(kind="shop.fulfill")
-def fulfill(order_id: int) -> None: ...
+def fulfill(ctx: JobContext, order_id: int) -> None: ...
 
 assert charge(1) == 1
 admin.site.get_urls()
@@ -86,7 +86,7 @@ def test_site_loads_no_code_that_only_runs_or_displays_jobs(report: dict[str, li
 
 
 def test_worker_loads_the_engine_before_its_first_job(report: dict[str, list[str]]) -> None:
-    assert {"_api.running", "engine.durable.calls.step_call"} <= set(report["worker"])
+    assert {"_api.running", "engine.durable.operations", "storage.base.writes"} <= set(report["worker"])
 
 
 def test_late_modules_keep_no_replaced_time_type(report: dict[str, list[str]]) -> None:

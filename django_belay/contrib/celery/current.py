@@ -15,7 +15,7 @@ from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.db import CallersTransaction, storage_for_client
 from django_belay.db.transactions import call_in_thread
-from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.contexts.sync_context import JobContext, get_attempt
 from django_belay.engine.outage import retry_during_outage
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Storage

@@ -24,7 +24,7 @@ from django_belay.contrib.celery.message import Message, load_json, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
-from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.contexts.sync_context import JobContext, get_attempt
 from django_belay.engine.outcomes import set_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Snooze
 from django_belay.records.crashes import TIMEOUT, is_crash

@@ -31,7 +31,7 @@ from django_belay.contrib.celery.routing import find_queue, is_bridged, job_opti
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.durable.context.sync_context import get_attempt
+from django_belay.engine.contexts.sync_context import get_attempt
 from django_belay.engine.durable.running_job import note_task_sent
 from django_belay.engine.run import expect_result
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge

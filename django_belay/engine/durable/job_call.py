@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from django_belay.engine.caller.sequences import get_caller
+from django_belay.engine.contexts.async_context import get_async_context
+from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.context.async_context import get_async_context
-from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Cancel
 

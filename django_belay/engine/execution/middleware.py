@@ -15,7 +15,7 @@ from django_belay.engine.durable.concurrency.blocking import call_for_future
 from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
-    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.contexts.sync_context import JobContext
 
 
 def with_middleware(

@@ -20,6 +20,9 @@ from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.accidents import classify_failure
 from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.contexts.async_context import get_async_context
+from django_belay.engine.contexts.chunk_context import ChunkContext, ItemOutcome, Result
+from django_belay.engine.contexts.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.debits import confirm_start, is_late, refund_unstarted
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
@@ -27,9 +30,6 @@ from django_belay.engine.durable.cleanup import compensation_job, waiting_forks
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.concurrency.pools import track_pools
 from django_belay.engine.durable.context import log_capture
-from django_belay.engine.durable.context.async_context import get_async_context
-from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
-from django_belay.engine.durable.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.durable.waits.child_waits import park_again
 from django_belay.engine.durable.waits.failed_children import note_unfreeze
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit

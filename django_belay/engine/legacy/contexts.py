@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import warnings
+from typing import TYPE_CHECKING
 
-from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.waits.child_waits import park_again
+from django_belay.engine.caller.boundary import durable
 from django_belay.exceptions import Park
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
 
 
 class DeprecatedMethods:
@@ -21,7 +24,7 @@ class DeprecatedMethods:
     def park_again(self) -> Park | None:
         """Return a ``Park`` if the job was woken before all awaited child jobs finished."""
         _warn("park_again")
-        wait = park_again(self._attempt)
+        wait = durable.child_waits.park_again(self._attempt)
         return Park(scope=wait.scope, name=wait.name, read_scopes=wait.read_scopes) if wait else None
 
 

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.engine.durable.context.async_context import AsyncJobContext
+from django_belay.engine.contexts.async_context import AsyncJobContext
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import executor, process
 from django_belay.exceptions import Timeout

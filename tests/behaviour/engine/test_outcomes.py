@@ -15,8 +15,8 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
 from django_belay.contract.encryption import decrypt_if_needed, encrypt
 from django_belay.contract.money import Budget, Cost
-from django_belay.engine.durable.context.async_context import AsyncJobContext
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.async_context import AsyncJobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import LeaseLost

@@ -12,7 +12,7 @@ from django_belay.contract.actions import Cancel, Erase, Move, Retry
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Succeeded
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.exceptions import ChildrenFailed, JobCancelled, JobFailed
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep, Storage

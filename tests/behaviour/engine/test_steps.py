@@ -10,8 +10,8 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
 from django_belay.contract.money import Cost
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.engine.durable import attempt
-from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.durable.history import steps
 from django_belay.engine.execution.runner import Runner
 from django_belay.exceptions import StepTooLarge, Unavailable

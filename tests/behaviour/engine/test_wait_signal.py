@@ -10,7 +10,7 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Reschedule
 from django_belay.contract.job import Job
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.exceptions import SignalTimeout
 from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock

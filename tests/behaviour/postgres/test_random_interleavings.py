@@ -21,7 +21,7 @@ from django_belay.contract.names import job_scope, workflow_scope
 from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed, Succeeded
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.engine.run import Run
 from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore

@@ -21,5 +21,7 @@ EXCEPTIONS: dict[str, str] = {
 #:
 #: A removed name can be imported, so only the tests that use it fail. List each module of a moved package.
 MOVED_NAMES: dict[str, str | None] = {
+    "django_belay.engine.durable.context.async_context": "django_belay.engine.contexts.async_context",
+    "django_belay.engine.durable.context.sync_context": "django_belay.engine.contexts.sync_context",
     "django_belay.engine.durable.cleanup.known_steps": "django_belay.engine.caller.known_steps",
 }

@@ -14,7 +14,7 @@ from django_belay import current_step, db, step
 from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.storage.base import NewStep
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench

@@ -21,7 +21,7 @@ from django_belay import client
 from django_belay.contract.job import NewJob
 from django_belay.db import storage_for_worker
 from django_belay.engine.clock import SystemClock
-from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services

@@ -9,6 +9,7 @@ from typing import Any
 from django_belay.contract import encryption
 from django_belay.contract.job import JSON
 from django_belay.engine.caller import known_steps
+from django_belay.engine.contexts.compensation import Compensation
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.cleanup import stored_arguments
@@ -25,22 +26,6 @@ from django_belay.records.compensations import (
 )
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.step_history import Header, read_value
-
-
-class Compensation:
-    """A call that ``ctx.on_abort()`` has stored."""
-
-    def __init__(self, attempt: Attempt, name: str) -> None:
-        self._attempt, self._declaration = attempt, name
-
-    def withdraw(self) -> None:
-        """Keep the call from running, because the work is final or has been undone in another way."""
-        with self._attempt.calls.durable(), self._attempt.run.engine():
-            withdraw(self._attempt, self._declaration)
-
-    async def awithdraw(self) -> None:
-        """Async variant of ``withdraw()``."""
-        await self._attempt.call_durable(self.withdraw, in_job_thread=self._attempt.may_be_in_transaction)
 
 
 def declare(

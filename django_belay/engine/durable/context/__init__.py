@@ -1,1 +1,1 @@
-"""The ``ctx`` objects that job code calls."""
+"""Capture the messages that a job logs, through ``ctx.log`` or any other logger."""

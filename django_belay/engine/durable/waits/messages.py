@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from threading import Event
 from typing import TypeVar
@@ -13,6 +12,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Signal
 from django_belay.contract.outcome import iso
 from django_belay.contract.validation import check_payload
+from django_belay.engine.contexts.message import Message
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.legacy.in_place import ignore_queries
@@ -23,19 +23,6 @@ from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE, RETURNE
 from django_belay.storage.base import NewStep
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class Message:
-    """A message that ``ctx.receive()`` returned.
-
-    Attributes:
-        id: Identifies the message to ``ctx.reply()``.
-        payload: The JSON value that was sent.
-    """
-
-    id: str
-    payload: JSON
 
 
 class MessageWait(SignalWait):

@@ -6,16 +6,18 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 from django_belay.contract.job import JSON
-from django_belay.engine.debits import Debits
-from django_belay.engine.durable.context.sync_context import JobLog
+from django_belay.engine.caller.boundary import durable
+from django_belay.engine.contexts.sync_context import JobLog
 from django_belay.engine.run import Run
-from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.parsing.durations import Duration, to_timedelta
+
+if TYPE_CHECKING:
+    from django_belay.engine.services import Services
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,7 @@ class ChunkContext:
         self._run = run
         self._services = services
         self._outcomes: dict[int, ItemOutcome] = {}
-        self._debits = Debits(run, services, members=members)
+        self._debits = durable.debits.Debits(run, services, members=members)
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -10,28 +10,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
+from django_belay.engine.caller.boundary import durable
 from django_belay.engine.caller.step_definition import CostOption
-from django_belay.engine.durable.arguments import ctx_step_instances
-from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import recorded_time
-from django_belay.engine.durable.calls.child_calls import ChildCall
-from django_belay.engine.durable.cleanup import undo
-from django_belay.engine.durable.cleanup.compensations import Compensation, declare
-from django_belay.engine.durable.concurrency.blocking import call_sync
-from django_belay.engine.durable.context.awaited import must_await
-from django_belay.engine.durable.context.sync_context import get_context
-from django_belay.engine.durable.history.steps import StepSpec
-from django_belay.engine.durable.waits.child_waits import ChildrenWait
-from django_belay.engine.durable.waits.messages import Message, receive
-from django_belay.engine.durable.waits.races import race_tasks
-from django_belay.engine.durable.waits.signal_waits import SignalWait
-from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.contexts.awaited import must_await
+from django_belay.engine.contexts.compensation import Compensation
+from django_belay.engine.contexts.message import Message
+from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.legacy.contexts import DeprecatedAsyncMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.exceptions import Snooze
 from django_belay.parsing.durations import Duration
 
 if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
     from django_belay.jobs import JobFunction
 
 P = ParamSpec("P")
@@ -97,11 +88,15 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         attempt = self._attempt
         calls, steps, coordinator = attempt.calls, attempt.steps, attempt.coordinator
         sequence = calls.named_sequence(name)
-        spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
+        spec = durable.steps.StepSpec(name=sequence.path, cost=cost, atomic=atomic)
         call = partial(function, *args, **kwargs)
 
         async def await_function() -> Any:
-            value = call() if _is_async(function) else await call_sync(lambda: sequence.call(call))
+            value = (
+                call()
+                if _is_async(function)
+                else await durable.blocking.call_sync(lambda: sequence.call(call))
+            )
             with sequence.entered():
                 while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
                     value = await value
@@ -110,10 +105,10 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         async def body() -> Any:
             look_up = partial(calls.look_up, sequence)
             recorded = look_up() if steps.is_read_only else await coordinator.call(look_up)
-            instances = ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
+            instances = durable.ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
             if recorded:
                 if instances:
-                    ctx_step_instances.restore(attempt, spec.name, instances)
+                    durable.ctx_step_instances.restore(attempt, spec.name, instances)
                     await instances.finish_restoring()
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
@@ -121,9 +116,9 @@ class AsyncJobContext(DeprecatedAsyncMethods):
             with attempt.in_step(sequence, (function, args, kwargs, ())):
                 await attempt.admit_async(function)
                 if instances:
-                    ctx_step_instances.watch(attempt, spec, instances)
+                    durable.ctx_step_instances.watch(attempt, spec, instances)
                 if atomic:
-                    return await call_sync(lambda: sequence.call(steps.perform, spec, call))
+                    return await durable.blocking.call_sync(lambda: sequence.call(steps.perform, spec, call))
                 return await attempt.perform_async(spec, await_function)
 
         calls.begin_call()
@@ -133,20 +128,20 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. See ``JobContext.on_abort()``."""
         attempt = self._attempt
-        call = partial(declare, attempt, step, args, kwargs)
+        call = partial(durable.compensations.declare, attempt, step, args, kwargs)
         return await attempt.call_durable(call, in_job_thread=attempt.may_be_in_transaction)
 
     @must_await
     async def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make the work of a step final. See ``JobContext.withdraw_undo()``."""
         attempt = self._attempt
-        call = partial(undo.withdraw, attempt, step, args, kwargs)
+        call = partial(durable.undo.withdraw, attempt, step, args, kwargs)
         await attempt.call_durable(call, in_job_thread=attempt.may_be_in_transaction)
 
     async def now(self) -> datetime:
         """Return the time at which the job first reached this call. See ``JobContext.now()``."""
         return await self._attempt.call_durable(
-            partial(recorded_time.now, self._attempt, recorded_time.locate_call())
+            partial(durable.recorded_time.now, self._attempt, durable.recorded_time.locate_call())
         )
 
     @must_await
@@ -158,11 +153,13 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         newer: bool = False,
     ) -> JSON:
         """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
-        return await self._attempt.wait_async(partial(SignalWait, self._attempt, name, timeout, scope, newer))
+        return await self._attempt.wait_async(
+            partial(durable.signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
+        )
 
     async def receive(self, timeout: Duration | None = None) -> Message:
         """Wait for the job's next message and return it. See ``JobContext.receive()``."""
-        return await receive(self._attempt, timeout)
+        return await durable.messages.receive(self._attempt, timeout)
 
     async def reply(self, message: Message, value: JSON = None) -> None:
         """Reply to the sender of a message. See ``JobContext.reply()``."""
@@ -180,14 +177,14 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     @must_await
     async def sleep(self, name: str, seconds: Duration | datetime) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
-        await self._attempt.wait_async(partial(Sleep, self._attempt, name, seconds))
+        await self._attempt.wait_async(partial(durable.timers.Sleep, self._attempt, name, seconds))
 
     async def first(self, /, **branches: Awaitable[Any]) -> tuple[str, Any]:
         """Run awaitables, such as ``paid=ctx.wait_signal("paid")``, until one finishes, and cancel the others.
 
         See ``JobContext.first()``.
         """
-        return await race_tasks(branches)
+        return await durable.races.race_tasks(branches)
 
     @overload
     async def call(
@@ -198,7 +195,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     @must_await
     async def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job as a child job and return its typed result. See ``JobContext.call()``."""
-        call = ChildCall(self._attempt, job, args, kwargs)
+        call = durable.child_calls.ChildCall(self._attempt, job, args, kwargs)
         await self._call_enqueuing(call.spawn)
         return await call.wait_async()
 
@@ -215,7 +212,9 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     @must_await
     async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish and return their results. See ``JobContext.wait_children()``."""
-        create = partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
+        create = partial(
+            durable.child_waits.ChildrenWait, self._attempt, name, return_exceptions=return_exceptions
+        )
         return await self._attempt.wait_async(create)
 
     @must_await

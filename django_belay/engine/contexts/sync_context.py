@@ -11,22 +11,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
+from django_belay.engine.caller.boundary import durable
 from django_belay.engine.caller.step_definition import CostOption
-from django_belay.engine.debits import Debits
-from django_belay.engine.durable.arguments import ctx_step_instances
-from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import continuation, events, path_checks, recorded_time
-from django_belay.engine.durable.calls.child_calls import ChildCall
-from django_belay.engine.durable.calls.child_jobs import ChildJobs
-from django_belay.engine.durable.cleanup import undo
-from django_belay.engine.durable.cleanup.compensations import Compensation, declare
-from django_belay.engine.durable.concurrency.pools import joined
-from django_belay.engine.durable.context import log_capture
-from django_belay.engine.durable.history.steps import StepSpec
-from django_belay.engine.durable.waits import messages, signal_waits
-from django_belay.engine.durable.waits.child_waits import ChildrenWait
-from django_belay.engine.durable.waits.races import Race
-from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.contexts.compensation import Compensation
+from django_belay.engine.contexts.message import Message
 from django_belay.engine.legacy.contexts import DeprecatedMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.engine.telemetry import job_log_fields
@@ -34,6 +22,7 @@ from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.parsing.durations import Duration, to_timedelta
 
 if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
     from django_belay.jobs import JobFunction
 
 P = ParamSpec("P")
@@ -112,18 +101,18 @@ class JobContext(DeprecatedMethods):
         sequence = attempt.calls.named_sequence(name)
 
         def body() -> Any:
-            spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
+            spec = durable.steps.StepSpec(name=sequence.path, cost=cost, atomic=atomic)
             recorded = attempt.calls.look_up(sequence)
-            instances = ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
+            instances = durable.ctx_step_instances.find(attempt, spec.name, function, args, kwargs)
             if recorded:
                 if instances:
-                    ctx_step_instances.restore(attempt, spec.name, instances)
+                    durable.ctx_step_instances.restore(attempt, spec.name, instances)
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
             with attempt.in_step(sequence, (function, args, kwargs, ())):
                 attempt.admit(function)
                 if instances:
-                    ctx_step_instances.watch(attempt, spec, instances)
+                    durable.ctx_step_instances.watch(attempt, spec, instances)
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 
         return attempt.run_step(sequence.path, body)  # type: ignore[no-any-return]
@@ -146,7 +135,7 @@ class JobContext(DeprecatedMethods):
             ConfigurationError: Another worker could not find ``step``.
             InvalidInput: An argument is invalid.
         """
-        return declare(joined(self._attempt), step, args, kwargs)
+        return durable.compensations.declare(durable.pools.joined(self._attempt), step, args, kwargs)
 
     def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make the work of a step final, by removing the undo of each earlier call with these arguments.
@@ -154,11 +143,13 @@ class JobContext(DeprecatedMethods):
         Raises:
             ConfigurationError: The step has no undo, or the job has not called it with these arguments.
         """
-        undo.withdraw(joined(self._attempt), step, args, kwargs)
+        durable.undo.withdraw(durable.pools.joined(self._attempt), step, args, kwargs)
 
     def now(self) -> datetime:
         """Return the time, in UTC, at which the job first reached this call. Use it to compute a deadline."""
-        return recorded_time.now(joined(self._attempt), recorded_time.locate_call())
+        return durable.recorded_time.now(
+            durable.pools.joined(self._attempt), durable.recorded_time.locate_call()
+        )
 
     def wait_signal(
         self,
@@ -189,25 +180,25 @@ class JobContext(DeprecatedMethods):
             ValueError: The name, scope or timeout is invalid.
         """
         return self._attempt.wait(
-            partial(signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
+            partial(durable.signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
         )
 
-    def receive(self, timeout: Duration | None = None) -> messages.Message:
+    def receive(self, timeout: Duration | None = None) -> Message:
         """Return the job's next message, and park the job until there is one. Later runs get the same message.
 
         Raises:
             SignalTimeout: No message arrived within ``timeout``.
         """
-        return self._attempt.wait(partial(messages.MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
+        return self._attempt.wait(partial(durable.messages.MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
 
-    def reply(self, message: messages.Message, value: JSON = None) -> None:
+    def reply(self, message: Message, value: JSON = None) -> None:
         """Make ``value`` the result of ``reply()`` on the sender's receipt.
 
         Raises:
             InvalidInput: The value cannot be stored as JSON.
             PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
         """
-        messages.reply(self._attempt, message, value)
+        durable.messages.reply(self._attempt, message, value)
 
     def clear_signal(self, name: str, scope: str | None = None) -> bool:
         """Delete a signal and return whether one was deleted.
@@ -223,7 +214,7 @@ class JobContext(DeprecatedMethods):
         Raises:
             ValueError: The name or scope is invalid.
         """
-        return signal_waits.clear_signal(self._attempt, name, scope)
+        return durable.signal_waits.clear_signal(self._attempt, name, scope)
 
     def steering(self) -> JSON:
         """Return the latest payload sent to the job with ``steer()``, or ``None`` if there is none.
@@ -231,7 +222,7 @@ class JobContext(DeprecatedMethods):
         Reading neither consumes nor records the payload. If later runs must get the same value, use a step:
         ``ctx.step("guidance-3", ctx.steering)``.
         """
-        return signal_waits.read_signal(self._attempt, STEER_SIGNAL)
+        return durable.signal_waits.read_signal(self._attempt, STEER_SIGNAL)
 
     def sleep(self, name: str, seconds: Duration | datetime) -> None:
         """Suspend the job without holding a thread or consuming an attempt.
@@ -246,7 +237,7 @@ class JobContext(DeprecatedMethods):
         Raises:
             ValueError: The name is not a valid step name, or the duration is invalid.
         """
-        self._attempt.wait(partial(Sleep, self._attempt, name, seconds))
+        self._attempt.wait(partial(durable.timers.Sleep, self._attempt, name, seconds))
 
     def first(self, /, **branches: Callable[[], Any]) -> tuple[str, Any]:
         """Wait for the first of several things, and return the name and the result of its branch.
@@ -260,7 +251,7 @@ class JobContext(DeprecatedMethods):
         Raises:
             TypeError: There is no branch, or one is not callable.
         """
-        return Race(joined(self._attempt), branches).run()
+        return durable.races.Race(durable.pools.joined(self._attempt), branches).run()
 
     @overload
     def call(
@@ -284,7 +275,7 @@ class JobContext(DeprecatedMethods):
             StepMismatch: An earlier run passed different arguments.
             ConfigurationError: ``job`` is a chunk job or has the ``unique`` option.
         """
-        return ChildCall(joined(self._attempt), job, args, kwargs).run()
+        return durable.child_calls.ChildCall(durable.pools.joined(self._attempt), job, args, kwargs).run()
 
     def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
@@ -316,7 +307,7 @@ class JobContext(DeprecatedMethods):
             StepReused: The run has used the name for a different spawn.
             SpawnChanged: An interrupted attempt started this spawn with more inputs.
         """
-        return ChildJobs(self._attempt).spawn(name, job, inputs)
+        return durable.child_jobs.ChildJobs(self._attempt).spawn(name, job, inputs)
 
     def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish, and return their results in the order they were spawned.
@@ -335,7 +326,9 @@ class JobContext(DeprecatedMethods):
             ValueError: There is no spawn with this name.
         """
         return self._attempt.wait(
-            partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
+            partial(
+                durable.child_waits.ChildrenWait, self._attempt, name, return_exceptions=return_exceptions
+            )
         )
 
     def map_children(
@@ -364,7 +357,7 @@ class JobContext(DeprecatedMethods):
             InvalidInput: The payload cannot be stored as JSON.
             PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
         """
-        return events.emit(self._attempt, payload)
+        return durable.events.emit(self._attempt, payload)
 
     def publish(self, value: JSON) -> None:
         """Replace the job's current value, such as its progress, which ``handle.published()`` returns.
@@ -375,7 +368,7 @@ class JobContext(DeprecatedMethods):
             InvalidInput: The value cannot be stored as JSON.
             PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
         """
-        events.publish(self._attempt, value)
+        durable.events.publish(self._attempt, value)
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage, such as tokens or API calls, against a rate limit.
@@ -395,7 +388,7 @@ class JobContext(DeprecatedMethods):
             ValueError: ``amount`` is not a non-negative integer, or ``resource`` is empty.
         """
         attempt = self._attempt
-        attempt.debits = attempt.debits or Debits(attempt.run, attempt.services)
+        attempt.debits = attempt.debits or durable.debits.Debits(attempt.run, attempt.services)
         return attempt.debits.debit(amount, resource=resource)
 
     def continue_as_new(self, /, **arguments: Any) -> NoReturn:
@@ -408,7 +401,7 @@ class JobContext(DeprecatedMethods):
             ConfigurationError: The job has a workflow or a parent on another SDK, keeps its unique key after
                 finishing, is inside ``atomic()``, or shares its budget with unfinished child jobs.
         """
-        continuation.continue_as_new(self._attempt, arguments)
+        durable.continuation.continue_as_new(self._attempt, arguments)
 
     def cancel(self, reason: str) -> NoReturn:
         """Stop the job and mark it as cancelled, recording ``reason``."""
@@ -428,7 +421,7 @@ class JobContext(DeprecatedMethods):
         if calls.stop is None:
             calls.request_stop(snooze)
             calls.is_polling = True
-            path_checks.check_transaction(calls)
+            durable.path_checks.check_transaction(calls)
         raise snooze
 
     def __repr__(self) -> str:
@@ -477,8 +470,12 @@ class JobLog(logging.LoggerAdapter[logging.Logger]):
 
     def _choose_logger(self, level: int) -> logging.Logger:
         """With ``JOB_LOGS``, a message of ``INFO`` or above is stored whatever the logger's level is."""
-        if level >= logging.INFO and not self.logger.isEnabledFor(level) and log_capture.is_capturing():
-            return log_capture.bypass_handlers(self.logger)
+        if (
+            level >= logging.INFO
+            and not self.logger.isEnabledFor(level)
+            and durable.log_capture.is_capturing()
+        ):
+            return durable.log_capture.bypass_handlers(self.logger)
         return self.logger
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:

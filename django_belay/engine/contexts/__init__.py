@@ -1,0 +1,1 @@
+"""The classes that jobs name in their annotations. Importing them does not load ``durable/``."""

@@ -1,0 +1,26 @@
+"""The value of ``ctx.on_abort()``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django_belay.engine.caller.boundary import durable
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+
+
+class Compensation:
+    """A call that ``ctx.on_abort()`` has stored."""
+
+    def __init__(self, attempt: Attempt, name: str) -> None:
+        self._attempt, self._declaration = attempt, name
+
+    def withdraw(self) -> None:
+        """Keep the call from running, because the work is final or has been undone in another way."""
+        with self._attempt.calls.durable(), self._attempt.run.engine():
+            durable.compensations.withdraw(self._attempt, self._declaration)
+
+    async def awithdraw(self) -> None:
+        """Async variant of ``withdraw()``."""
+        await self._attempt.call_durable(self.withdraw, in_job_thread=self._attempt.may_be_in_transaction)

@@ -1,0 +1,41 @@
+"""The modules that the methods of ``ctx`` call. They reach them through ``engine/caller/boundary.py``."""
+
+from __future__ import annotations
+
+from django_belay.engine import debits
+from django_belay.engine.durable.arguments import ctx_step_instances
+from django_belay.engine.durable.calls import (
+    child_calls,
+    child_jobs,
+    continuation,
+    events,
+    path_checks,
+    recorded_time,
+)
+from django_belay.engine.durable.cleanup import compensations, undo
+from django_belay.engine.durable.concurrency import blocking, pools
+from django_belay.engine.durable.context import log_capture
+from django_belay.engine.durable.history import steps
+from django_belay.engine.durable.waits import child_waits, messages, races, signal_waits, timers
+
+__all__ = [
+    "blocking",
+    "child_calls",
+    "child_jobs",
+    "child_waits",
+    "compensations",
+    "continuation",
+    "ctx_step_instances",
+    "debits",
+    "events",
+    "log_capture",
+    "messages",
+    "path_checks",
+    "pools",
+    "races",
+    "recorded_time",
+    "signal_waits",
+    "steps",
+    "timers",
+    "undo",
+]
