@@ -23,8 +23,8 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
     if get_last_error(job).get(NEEDS_REVIEW):
         suggestions = [Suggestion("open_children", job)] if facts.failed_descendants else []
         text = _(
-            "Unfreezing it won’t run the failed call again. Check what the later calls did. "
-            "Then fork the job from the failed call, or cancel it."
+            "Unfreezing alone won’t finish it. Check what its calls did. "
+            "To continue, change the code to handle the failure, and then unfreeze the job."
         )
         sentences.append(text)
     elif is_frozen_by_accident(job):

@@ -53,7 +53,8 @@ class Header:
         instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
         has_restored: Whether a replay had restored one of those. Release 1.1 restores nothing and would find a
             mismatch, so ``arguments`` is then stored under a key that it ignores.
-        has_read_key: Whether the step read its idempotency key. Releases before 1.4 don't store that.
+        has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
+            Releases before 1.4 don't store it.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
         holds_place: Whether this marker gives the position of the step in ``parents``, whose own record commits
@@ -72,7 +73,7 @@ class Header:
     effects: Mapping[str, Mapping[str, Any]] | None = None
     instances: Any = None
     has_restored: bool = False
-    has_read_key: bool = False
+    has_read_key: bool | None = None
     observed: tuple[str, int] | None = None
     holds_place: bool = False
     duration_ms: int | None = None
@@ -98,8 +99,8 @@ class Header:
             fields["did"] = self.effects
         if self.instances is not None:
             fields["new"] = self.instances
-        if self.has_read_key:
-            fields["keyed"] = True
+        if self.has_read_key is not None:
+            fields["keyed"] = self.has_read_key
         if self.observed:
             fields["after"] = list(self.observed)
         if self.holds_place:
@@ -139,7 +140,7 @@ def read_header(step: Step) -> Header | None:
         arguments=fields.get("args", fields.get("restored_args")),
         instances=fields.get("new"),
         has_restored="restored_args" in fields,
-        has_read_key="keyed" in fields,
+        has_read_key=fields.get("keyed"),
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),
         effects=fields.get("did"),

@@ -13,7 +13,7 @@ from itertools import takewhile
 
 from django_belay.contract.error_entry import ADDED_ATTEMPTS
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, NEEDS_REVIEW
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.reserved import UNFROZEN
 
@@ -32,6 +32,12 @@ def has_mismatch(job: Job) -> bool:
         case [*_, dict(entry)]:
             return DIFFERENCE in entry and entry.keys().isdisjoint((ACCIDENT, ADDED_ATTEMPTS))
     return False
+
+
+def has_needed_review(job: Job) -> bool:
+    """Return whether later calls may have acted on any of a job's accidents."""
+    errors = job.errors if isinstance(job.errors, list) else []
+    return any(isinstance(entry, dict) and entry.get(NEEDS_REVIEW) is True for entry in errors)
 
 
 def name_record(job: Job) -> str:

@@ -112,5 +112,6 @@ def test_advice_does_not_say_to_unfreeze_if_that_would_not_help(is_child):
         "Later calls may have acted on that failure. Open each job to see how to finish it."
     )
     shown = belay_jobs("show", handle.id)
-    assert "Then fork the job from the failed call, or cancel it." in " ".join(shown.split())
+    assert "change the code to handle the failure" in " ".join(shown.split())
+    assert "fork" not in shown  # It would give the failed call and the later ones new keys.
     assert re.findall(r"manage\.py belay_jobs (\w+)", shown) == ["show"] * is_child + ["cancel"]

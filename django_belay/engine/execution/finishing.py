@@ -50,7 +50,7 @@ _ACCIDENT_MESSAGE = (
 )
 _REVIEW_MESSAGE = (
     "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
-    "Unfreezing won't help. For advice, run belay_jobs show with its ID."
+    "Unfreezing alone won't finish it. For advice, run belay_jobs show with its ID."
 )
 _MISMATCH_MESSAGE = (
     "Job %s (%s) is frozen, because its code doesn't match its step history. %s "

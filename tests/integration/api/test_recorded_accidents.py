@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 
 import pytest
 
-from django_belay import client, current_step, step
-from django_belay.exceptions import JobError
+from django_belay import client, current_step, next_call_was, step
+from django_belay.exceptions import JobError, StepMismatch
 from django_belay.models import Job
+from django_belay.records.step_history import Header
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import charge, down, refund, repair, run, ship, unfreeze
@@ -85,12 +87,18 @@ def reads_time(ctx):
         raise
 
 
-def enqueues(ctx):
+def suppresses_later_failure(ctx):
     try:
-        ship()
+        in_with(ctx)
     finally:
-        later.enqueue("after")
-        ctx.now()
+        if down:
+            with contextlib.suppress(ConnectionError):
+                alert()
+
+
+@step(max_attempts=2)
+def alert():
+    raise ConnectionError
 
 
 def waits_for_child(ctx):
@@ -137,7 +145,7 @@ async def child_in_task(ctx):
 
 
 SHAPES = [
-    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, enqueues,
+    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, suppresses_later_failure,
     waits_for_child, raises_result, in_pool, in_task, gathers, child_in_task,
 ]  # fmt: skip
 
@@ -173,7 +181,7 @@ def test_job_is_frozen_and_resumes_without_repeating_work(shape, is_child):
     assert client.replay(handle.id).agrees
 
 
-@pytest.mark.parametrize("shape", [in_with, nested, enqueues, waits_for_child, in_task, gathers])
+@pytest.mark.parametrize("shape", [in_with, nested, waits_for_child, in_task, gathers])
 def test_resumed_job_survives_a_crash_at_every_call(shape):
     handle = run(paid(shape))
     down.clear()
@@ -231,6 +239,43 @@ def test_one_unfreeze_runs_all_failed_calls_again_and_passes_over_their_report()
     down.update("abde")
     handle = run(paid(shape))
     assert (repair(handle), sorted(done)) == ("succeeded", sorted([*"abcde", "start", "report", "end"]))
+
+
+@step
+async def apay(what: str):
+    if what in down and "before the key" in down:
+        raise ConnectionError
+    assert current_step().idempotency_key
+    await asyncio.sleep(0.05 if what == "slow" else 0)
+    if what in down:
+        raise ConnectionError
+    done.append(what)
+
+
+async def gathers_payments(ctx):
+    results = await asyncio.gather(*map(apay, ["ship", "slow", "post"]), return_exceptions=True)
+    await ado("after")
+    for error in filter(None, results):
+        raise error
+
+
+async def pays_in_group(ctx):
+    try:
+        async with asyncio.TaskGroup() as group:
+            for what in ("ship", "slow", "post"):
+                group.create_task(apay(what))
+    finally:
+        await ado("after")
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("attempts", "when"), [(1, "before the key"), (3, "after the key")])
+@pytest.mark.parametrize("shape", [gathers_payments, pays_in_group])
+def test_one_unfreeze_finishes_concurrent_payments(shape, attempts, when):
+    down.update(["post", when])
+    with override_belay(STEP_DEFAULTS={"max_attempts": attempts}):
+        assert repair(run(paid(shape))) == "succeeded"
+    assert sorted(done) == ["after", "end", "post", "ship", "slow", "start"]
 
 
 def test_failure_that_the_job_has_handled_is_not_run_again():
@@ -292,7 +337,31 @@ def collects_errors(ctx):
         raise errors[0]
 
 
+@step
+def pay_without_answer():
+    done.append("pay" if current_step().idempotency_key else None)
+    raise TimeoutError
+
+
+def suppresses_lost_answer(ctx):
+    with contextlib.suppress(TimeoutError):
+        pay_without_answer()
+
+
+def after_bug(call):
+    def shape(ctx):
+        try:
+            {}["missing"] if down else None
+        finally:
+            call() if down else None
+
+    return shape
+
+
 UNSAFE = {
+    "unanswered": in_finally_of(suppresses_lost_answer),
+    "enqueue": in_finally_of(lambda ctx: (later.enqueue("after"), do("closed"))),
+    "compensation": in_finally_of(lambda ctx: (do("capture"), ctx.on_abort(do, "void"))),
     "undo": in_finally_of(lambda ctx: charge()),
     "key": in_finally_of(lambda ctx: pay_out()),
     "nested key": in_finally_of(lambda ctx: settle()),
@@ -309,8 +378,54 @@ def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else UNSAFE[name]))
     before = list(done)
     assert Job.objects.mismatched().get().errors[-1]["needs_review"] is True
-    state = "awaiting" if is_child and name == "undo" else "paused"  # A child with an undo is frozen itself.
+    state = "awaiting" if is_child and name in ("undo", "compensation") else "paused"  # The child is frozen.
     assert (repair(handle), done, "refund" in done) == (state, before, False)
+
+
+@pytest.mark.parametrize("call", [pay_out, settle, charge])
+def test_bug_that_a_keyed_call_has_followed_needs_review(call):
+    assert run(paid(after_bug(call))).job.errors[-1]["needs_review"] is True
+
+
+def test_key_that_an_earlier_release_recorded_needs_review(monkeypatch):
+    wrap = Header.wrap
+    monkeypatch.setattr(Header, "wrap", lambda self, value: wrap(replace(self, has_read_key=None), value))
+    handle = run(paid(UNSAFE["key"]))
+    assert (repair(handle), done) == ("paused", ["start", "pay"])
+
+
+def test_code_that_handles_the_failure_finishes_a_job_that_needs_review():
+    def handles(ctx):
+        try:
+            ship()
+        except ConnectionError:
+            pay_out()
+            ship()
+
+    handle = run(paid(UNSAFE["key"]))
+    deploy(paid(handles))
+    assert (repair(handle), done) == ("succeeded", ["start", "pay", "ship", "end"])
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_fixed_bug_does_not_deliver_ahead_of_the_refund_that_followed_it(is_child):
+    def shape(ctx):
+        try:
+            {}["missing"] if down else None
+            ship()
+        finally:
+            ctx.call(later, "after") if down else None
+
+    def repaired(ctx):
+        ctx.call(later, "after") if next_call_was(later) else ship()
+
+    child = deploy(shape, "programs.middle")
+    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
+    with pytest.raises(StepMismatch, match="which an earlier run made after an error"):
+        repair(handle)
+    assert done == ["start", "after"]
+    deploy(repaired, "programs.middle") if is_child else deploy(paid(repaired))
+    assert (unfreeze(handle), done) == ("succeeded", ["start", "after", "end"])
 
 
 def test_fork_finishes_a_job_that_unfreezing_does_not():

@@ -150,6 +150,8 @@ class CallKey:
 
     def store_in_advance(self) -> None:
         self._unused_record = None if self.find_unanswered() else self.store()
+        if self._unused_record and self._header.has_read_key is None:
+            self._header.has_read_key = False
 
     @property
     def is_unsettled(self) -> bool:

@@ -247,11 +247,8 @@ class Calls:
             self.root.unawaited.check("ctx.withdraw_undo")
         handlers.check_retry(self, error)
         if self.is_recorded(error):
-            handled = handlers.describe(self, error)
-            advice = handled.advise(self._run.job.id, list(self.steps.history.steps.values()))
-            advice = f"Its exception handler {handled.action}. {advice}"
             notes = vars(error).setdefault("__notes__", [])  # It may be frozen.
-            notes += [RECORDED_FAILURE, advice, RETRY_HINT]
+            notes += [RECORDED_FAILURE, handlers.advise(self, error), RETRY_HINT]
 
     @property
     def must_end(self) -> bool:

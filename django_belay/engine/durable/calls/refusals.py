@@ -23,6 +23,7 @@ from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.exceptions import Interrupt, StepMismatch
+from django_belay.records import unfreezing
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT, CLEANUP, FORCED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_header, read_value, without_until
@@ -49,6 +50,7 @@ class Refusals:
         self._run, self._history = run, calls.history
         self._checks_guards = checks_guards
         self._freezes_on_error = calls.steps.divergences.freezes_on_error
+        self._has_needed_review = unfreezing.has_needed_review(run.job)
         self.children = earlier.Children(calls)
         self.refused: set[str] = set()
 
@@ -72,6 +74,8 @@ class Refusals:
         self, calls: Calls, action: str, sequence: CallSequence, runner: object, *, is_named: bool = False
     ) -> None:
         """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
+        if self._has_needed_review:
+            self._check_reviewed(calls, action, sequence)
         if not self._checks_guards or self._is_exempt(calls):
             return
         for marker, order in self._markers.items():
@@ -88,6 +92,18 @@ class Refusals:
                     "the call is new, guard it with patched() too.",
                     sequence.parents,
                 )
+
+    def _check_reviewed(self, calls: Calls, action: str, sequence: CallSequence) -> None:
+        """Refuse a new call ahead of the calls that followed an accident, such as a delivery ahead of a refund."""
+        if sequence.parents or self._is_exempt(calls) or not earlier.is_alone(calls):
+            return
+        if call := self._history.find_unreached():
+            self.refuse(
+                calls,
+                f"{action} without reaching {call!r}, which an earlier run made after an error.",
+                "Check what that call did. To continue, use next_call_was() to let this job make it first.",
+                sequence.parents,
+            )
 
     @cached_property
     def _names(self) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dis import opmap
-from itertools import dropwhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
@@ -13,15 +12,16 @@ from django_belay.contract.names import is_reserved
 from django_belay.engine.accidents import is_decision, iter_failed_children
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import list_handled
+from django_belay.engine.durable.cleanup import later_calls
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_except, is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final, list_leaves
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, ChildrenFailed, Fail
-from django_belay.records.compensations import DECLARED, find_undone_step, has_work_to_undo
+from django_belay.records.compensations import DECLARED, has_work_to_undo
 from django_belay.records.handled_error import RETRY_HINT, HandledError
 from django_belay.records.reserved import CHILD_FAILURES, FAILED, SPAWN
-from django_belay.records.step_history import Header, read_header, read_value
+from django_belay.records.step_history import read_header, read_value
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -148,6 +148,16 @@ def describe(calls: Calls, error: BaseException) -> HandledError:
     return HandledError(calls=names)
 
 
+def advise(calls: Calls, error: BaseException) -> str:
+    """Say what the job did after a recorded error, and how to finish it."""
+    handled, job_id = describe(calls, error), calls.cleanup.job.id
+    if not handled.is_accident and is_resumable(calls, error):  # It needs review.
+        advice = f'That may have acted on the failure. For the ways to finish the job, run "belay_jobs show {job_id}".'
+    else:
+        advice = handled.advise(job_id, list(calls.history.steps.values()))
+    return f"Its exception handler {handled.action}. {advice}"
+
+
 def _list_calls(calls: Calls, error: BaseException) -> list[str]:
     """Return the steps and spawns that the job has made while handling an error."""
     sources = [error, *find_sources(calls, error, calls.recorded_errors, calls.final_errors)]
@@ -168,28 +178,10 @@ def is_resumable(calls: Calls, error: BaseException) -> bool:
 
 
 def needs_review(calls: Calls, error: BaseException) -> bool:
-    """Return whether the calls that followed an accident make it unsafe to run the failed work again.
-
-    A child job, or a step that has an undo or read its key, may have paid or refunded because of the failure. And if
-    calls have failed one after another, those between them would change their positions.
-    """
-    history = calls.history
-    failures = set(list_failure_records(calls, error))
-    later = set(dropwhile(lambda name: name not in failures, list(history.steps)))
-    for call in _list_calls(calls, error) if calls.is_recorded(error) else ():
-        later.update([call], history.nested_in(call))
-    undoable = set(map(find_undone_step, list(history.steps)))
-    failed: dict[str, int] = {}  # The first call of each sequence's failed batch.
-    for name in later & history.steps.keys():
-        header = read_header(history.steps[name]) or Header()
-        if name.startswith(SPAWN) or (header.call == name and (header.has_read_key or name in undoable)):
-            return True
-        if name.startswith(FAILED) and header.position:
-            path, _, number = header.position.rpartition("#")
-            batch = header.batch or int(number)
-            if failed.setdefault(path, batch) != batch:
-                return True
-    return False
+    """Return whether the calls that followed an accident make it unsafe to run the failed work again."""
+    handler_calls = _list_calls(calls, error) if calls.is_recorded(error) else ()
+    later = later_calls.list_later(calls.history, list_failure_records(calls, error), handler_calls)
+    return later_calls.need_review(calls.history, later)
 
 
 def is_frozen_by_accident(calls: Calls) -> bool:
@@ -200,7 +192,7 @@ def is_frozen_by_accident(calls: Calls) -> bool:
 
 
 def list_failure_records(calls: Calls, error: BaseException) -> list[str]:
-    """Return the records that would make a later run raise an error again."""
+    """Return the records that would make a later run raise an error again, or cancel the calls beside it."""
     history, records = calls.history, []
     failures = find_sources(calls, error, calls.recorded_errors)
     for failure in failures:
@@ -218,6 +210,7 @@ def list_failure_records(calls: Calls, error: BaseException) -> list[str]:
         if any(one["job_id"] in ids for one in read_value(step))
     }
     records += [step.name for step in parts if step.name.rpartition(":")[0] in waits]
+    records += later_calls.list_cancellations(history, records)
     return list(dict.fromkeys(records))
 
 

@@ -4,7 +4,8 @@ A replay would raise such an error again, or stop at ``UNDONE``. A job that is a
 ``FORCED`` marker of a forced retry instead. It names the failures that no longer count, so their calls run again with
 the same names and keys. A child job that fails writes the same value as ``UNDONE``, and its parent forces the retry.
 
-If that would be unsafe, the job writes neither. It is frozen, and each later run raises the error again.
+If that would be unsafe, as ``later_calls`` decides, the job writes neither and *needs review*. Its failure stands, and it
+makes no new call until it has reached the recorded ones.
 """
 
 from __future__ import annotations

@@ -130,7 +130,9 @@ class History:
         start = next((i for i, name in enumerate(names) if name in records or name in following), len(names))
         optional = set(names[start:])
         if handled.is_accident:
+            headers = filter(None, (read_header(self.steps[name]) for name in optional))
             records = optional | {name.removeprefix(FAILED) for name in optional}
+            records |= {header.call for header in headers if header.call}  # Some have no result.
             self.reusable |= records
         self.bypassed |= records
         self._expected = [(name, call) for name, call in self._expected if name not in optional]
