@@ -797,7 +797,7 @@ class StorageMachine(RuleBasedStateMachine):
         then=st.sampled_from(["receive", "succeed", "fail", "continue"]),
     )
     def send_messages(self, key: str, sent: list[tuple[str, Any, bool]], then: str) -> None:
-        """Compare ``records.messages`` with its SQL. The last job at the address reads its message or finishes."""
+        """Compare ``records.messages`` with its SQL. The last job at the address reads its messages or finishes."""
         address = f"inbox-{key}"
         for message in sent:
             self.send_message(address, *message)
@@ -848,13 +848,13 @@ class StorageMachine(RuleBasedStateMachine):
             job = backend.reader().get_job(own.job_id)
             inbox = Inbox.of(job)
             if action == "receive":
-                message = backend.store.find_message(inbox)
-                step = NewStep(name=f"received at {now}", value=b"1")
-                # The number in a message's name differs between backends.
-                return message and (
-                    [message.payload[name] for name in ("id", "to", "payload")],
-                    backend.store.take_message(own, message.name, step, now=now),
-                )
+                received: list[Any] = []
+                while message := backend.store.find_message(inbox):
+                    step = NewStep(name=f"message {len(received)} at {now}", value=b"1")
+                    assert backend.store.take_message(own, message.name, step, now=now)
+                    # The number in a message's name differs between backends.
+                    received.append([message.payload[name] for name in ("id", "to", "payload")])
+                return received
             if action == "continue":
                 row = NewJob(
                     kind="k", queue=QUEUES[0], unique_key=inbox.address, unique_mode="incomplete",

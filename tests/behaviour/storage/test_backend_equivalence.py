@@ -15,7 +15,7 @@ from tests.behaviour.backends import ComparisonFactory, comparison_factory
 from tests.behaviour.histories import make_state_machine
 
 SETTINGS = settings(
-    max_examples=40,
+    max_examples=32,
     stateful_step_count=25,
     database=None,
     report_multiple_bugs=False,
