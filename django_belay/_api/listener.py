@@ -30,7 +30,7 @@ REGISTRATION_TTL_S = 60.0
 READ_TIMEOUT_S = 5.0
 
 
-class _Waiter:
+class _BaseResultWaiter:
     """A caller that is waiting for a job. After ``after_s`` seconds, notifications can end a sleep early."""
 
     #: Set, from any thread, when the job may have finished.
@@ -56,7 +56,7 @@ class _Waiter:
         self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
 
 
-class ResultWaiter(_Waiter):
+class ResultWaiter(_BaseResultWaiter):
     """Sleeps between polls of a job."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
@@ -79,7 +79,7 @@ class ResultWaiter(_Waiter):
             self.wakeup.clear()
 
 
-class AsyncResultWaiter(_Waiter):
+class AsyncResultWaiter(_BaseResultWaiter):
     """Async variant of ``ResultWaiter``. It does not occupy a thread while sleeping."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
@@ -128,13 +128,13 @@ class _SharedListener:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # Guards _waiters, _listener and _background.
-        self._waiters: list[_Waiter] = []
+        self._waiters: list[_BaseResultWaiter] = []
         self._listener: Listener | None = None
         #: The waiter of the thread that reads notifications for as long as there are async waiters.
         self._background: ResultWaiter | None = None
         self._reading = threading.Lock()
 
-    def join(self, waiter: _Waiter) -> None:
+    def join(self, waiter: _BaseResultWaiter) -> None:
         with self._lock:
             if self._listener is None:
                 self._listener = storage_for_client().storage.listener()
@@ -146,7 +146,7 @@ class _SharedListener:
                     target=self._read_in_background, args=(self._background,), name="belay-hints", daemon=True
                 ).start()
 
-    def leave(self, waiter: _Waiter) -> None:
+    def leave(self, waiter: _BaseResultWaiter) -> None:
         with self._lock:
             self._waiters.remove(waiter)
             if self._background and not any(isinstance(other, AsyncResultWaiter) for other in self._waiters):
@@ -202,7 +202,7 @@ class _SharedListener:
                 if waiter.job_id in finished_ids:
                     waiter.wakeup.set()
 
-    def _hand_over(self, reader: _Waiter) -> None:
+    def _hand_over(self, reader: _BaseResultWaiter) -> None:
         """Wake another waiting thread to take over reading, since the current reader may not return."""
         with self._lock:
             others = (waiter for waiter in self._waiters if waiter is not reader)

@@ -19,7 +19,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.clock import Clock
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Line, LogMessage, Tail, trim
+from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogLine, LogMessage, Tail, trim
 from django_belay.storage.base import Storage
 
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
@@ -67,7 +67,9 @@ class BufferedLog:
         self.closed: threading.Event | None = None
         self.has_failed = False
         self._writer = writer
-        self._lines: deque[Line] = deque(maxlen=MAX_LINES + 1)  # The extra line shows that some were dropped.
+        self._lines: deque[LogLine] = deque(
+            maxlen=MAX_LINES + 1
+        )  # The extra line shows that some were dropped.
 
     @property
     def is_empty(self) -> bool:
@@ -76,7 +78,7 @@ class BufferedLog:
     def add(self, message: LogMessage) -> None:
         # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
         if self.closed is None:
-            self._lines.append(Line(self._writer.clock.now(), 0, message))
+            self._lines.append(LogLine(self._writer.clock.now(), 0, message))
             self._writer.changed[self] = None
 
     def close(self) -> None:
@@ -89,7 +91,7 @@ class BufferedLog:
         tails = {}
         for lease in self.leases:
             earlier = self.earlier[lease.job_id]
-            lines = tuple(Line(line.at, lease.attempt, line.message) for line in own.lines)
+            lines = tuple(LogLine(line.at, lease.attempt, line.message) for line in own.lines)
             tail = earlier.extend(Tail(lines, own.is_truncated))
             if tail != earlier:
                 tails[lease] = tail

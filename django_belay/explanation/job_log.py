@@ -11,10 +11,10 @@ from django_belay import conf
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.records.erasure import ERASED
-from django_belay.records.job_log import Line, Tail
+from django_belay.records.job_log import LogLine, Tail
 
 
-def group_lines(tail: Tail) -> Iterator[tuple[str, list[Line]]]:
+def group_lines(tail: Tail) -> Iterator[tuple[str, list[LogLine]]]:
     """Yield the consecutive lines of each attempt and step, with an unescaped heading."""
     for (attempt, step), lines in groupby(tail.lines, key=lambda line: (line.attempt, line.message.step)):
         heading = _("Attempt %(attempt)s, step %(step)s") if step else _("Attempt %(attempt)s")

@@ -45,7 +45,7 @@ class LogMessage(NamedTuple):
         return *self.content, self.is_replayed
 
 
-class Line(NamedTuple):
+class LogLine(NamedTuple):
     at: datetime
     attempt: int
     message: LogMessage
@@ -58,7 +58,7 @@ class Line(NamedTuple):
 class Tail(NamedTuple):
     """The lines of all of a job's runs, oldest first, and whether any were dropped to make room."""
 
-    lines: tuple[Line, ...] = ()
+    lines: tuple[LogLine, ...] = ()
     is_truncated: bool = False
 
     @classmethod
@@ -71,7 +71,7 @@ class Tail(NamedTuple):
             match item:
                 case [str(at), int(attempt), str(), str(), str(), str(), bool(), *_]:
                     with suppress(ValueError):
-                        lines.append(Line(datetime.fromisoformat(at), attempt, LogMessage(*item[2:7])))
+                        lines.append(LogLine(datetime.fromisoformat(at), attempt, LogMessage(*item[2:7])))
         return cls(tuple(lines), payload.get("truncated") is True)
 
     def encode(self) -> JSON:
@@ -88,7 +88,7 @@ class Tail(NamedTuple):
         tail = trim([*self.lines, *added], MAX_BYTES)
         return Tail(tail.lines, tail.is_truncated or self.is_truncated or later.is_truncated)
 
-    def _skip_repeats(self, later: Tail) -> Iterator[Line]:
+    def _skip_repeats(self, later: Tail) -> Iterator[LogLine]:
         """Omit the replayed lines that this tail has or may have had.
 
         A job can also park without a record, so that its replay seems to end early. Every run of an attempt starts
@@ -109,7 +109,7 @@ class Tail(NamedTuple):
                 yield line
 
 
-def trim(lines: Sequence[Line], max_bytes: int) -> Tail:
+def trim(lines: Sequence[LogLine], max_bytes: int) -> Tail:
     """Return the lines that fit, but at least one. Replayed lines are dropped first, and then the oldest."""
     ranked = sorted(range(len(lines)), key=lambda index: (lines[index].message.is_replayed, -index))
     kept: list[int] = []

@@ -13,9 +13,9 @@ from django_belay.admin.graph.layout import Layout, arrange
 def crossings(layout: Layout[str]) -> int:
     """Count the crossings of straight edges that connect the same two columns."""
     edges = [
-        (layout.positions[line.source], layout.positions[line.target])
-        for line in layout.lines
-        if not line.bends and not line.is_back
+        (layout.positions[route.source], layout.positions[route.target])
+        for route in layout.routes
+        if not route.bends and not route.is_back
     ]
     return sum(
         (a.row - c.row) * (b.row - d.row) < 0
@@ -48,23 +48,23 @@ def test_nodes_are_reordered_to_avoid_crossings() -> None:
 
 def test_long_edge_avoids_intermediate_nodes() -> None:
     layout = arrange("abc", [("a", "b"), ("b", "c"), ("a", "c")])
-    (bend,) = next(line.bends for line in layout.lines if (line.source, line.target) == ("a", "c"))
+    (bend,) = next(route.bends for route in layout.routes if (route.source, route.target) == ("a", "c"))
     assert bend.column == 1
     assert abs(bend.row - layout.positions["b"].row) > 0.5
 
 
 def test_cycle_has_one_back_edge() -> None:
     layout = arrange("abc", [("a", "b"), ("b", "c"), ("c", "a")])
-    assert [(line.source, line.target) for line in layout.lines if line.is_back] == [("c", "a")]
+    assert [(route.source, route.target) for route in layout.routes if route.is_back] == [("c", "a")]
 
 
 def test_duplicate_self_and_dangling_edges_are_ignored() -> None:
     layout = arrange("ab", [("a", "b"), ("a", "b"), ("a", "a"), ("a", "z")])
-    assert [(line.source, line.target) for line in layout.lines] == [("a", "b")]
+    assert [(route.source, route.target) for route in layout.routes] == [("a", "b")]
 
 
 def test_empty_graph() -> None:
-    assert arrange([], []) == Layout(positions={}, lines=(), columns=0, rows=0)
+    assert arrange([], []) == Layout(positions={}, routes=(), columns=0, rows=0)
 
 
 NODES = st.integers(0, 14)
@@ -82,9 +82,9 @@ def test_nodes_never_overlap(edges: list[tuple[int, int]]) -> None:
     for rows in columns.values():
         rows.sort()
         assert all(lower - upper >= 0.99 for upper, lower in pairwise(rows))
-    for line in layout.lines:
-        source, target = layout.positions[line.source], layout.positions[line.target]
-        assert (source.column > target.column) == line.is_back
-        step = -1 if line.is_back else 1
+    for route in layout.routes:
+        source, target = layout.positions[route.source], layout.positions[route.target]
+        assert (source.column > target.column) == route.is_back
+        step = -1 if route.is_back else 1
         between = range(source.column + step, target.column, step)
-        assert [bend.column for bend in line.bends] == list(between)
+        assert [bend.column for bend in route.bends] == list(between)

@@ -19,7 +19,7 @@ from django_belay import client, conf, job, step
 from django_belay.contract.job import Lease
 from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.records.job_log import Line, LogMessage, Tail
+from django_belay.records.job_log import LogLine, LogMessage, Tail
 from django_belay.registry import registry
 from django_belay.testing import drain
 from tests.admin.helpers import user_with
@@ -39,7 +39,7 @@ def job_logs(settings, monkeypatch, remove_log_handler):
 
 def store_log(claimed, *texts):
     now = conf.clock().now()
-    tail = Tail(tuple(Line(now, 1, LogMessage("WARNING", "shop.jobs", "fetch#1", text)) for text in texts))
+    tail = Tail(tuple(LogLine(now, 1, LogMessage("WARNING", "shop.jobs", "fetch#1", text)) for text in texts))
     storage().put_logs([Lease.from_job(claimed)], [tail.encode()], now=now)
     wait_for_index()
 

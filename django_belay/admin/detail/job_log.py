@@ -7,7 +7,7 @@ from typing import Any
 from django_belay._api.timezones import to_project_time
 from django_belay.admin.payload import sanitize
 from django_belay.explanation.job_log import group_lines, list_notes
-from django_belay.records.job_log import Line, Tail
+from django_belay.records.job_log import LogLine, Tail
 
 _TONES = {"WARNING": "wait", "ERROR": "bad", "CRITICAL": "bad"}
 
@@ -21,7 +21,7 @@ def build_log(job: Any) -> dict[str, Any]:
     }
 
 
-def _build_row(line: Line) -> dict[str, Any]:
+def _build_row(line: LogLine) -> dict[str, Any]:
     message = line.message
     return {
         "at": to_project_time(line.at),

@@ -32,7 +32,7 @@ class Position:
 
 
 @dataclass(frozen=True, slots=True)
-class Line(Generic[Key]):
+class Route(Generic[Key]):
     """An edge routed through ``bends``, one for each column between its endpoints.
 
     Attributes:
@@ -50,7 +50,7 @@ class Layout(Generic[Key]):
     """The positions of a graph's nodes and edges. ``rows`` is the total height in node heights."""
 
     positions: dict[Key, Position]
-    lines: tuple[Line[Key], ...]
+    routes: tuple[Route[Key], ...]
     columns: int
     rows: float
 
@@ -76,14 +76,14 @@ def arrange(keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key
     grid.order()
     rows = grid.rows()
     positions = [Position(column, row) for column, row in zip(grid.column, rows, strict=True)]
-    lines = []
+    routes = []
     for (a, b), (first, last) in zip(unique_edges, forward, strict=True):
         bends = tuple(positions[bend] for bend in grid.routes.get((first, last), ()))
         is_back = (a, b) in back
-        lines.append(Line(names[a], names[b], bends[::-1] if is_back else bends, is_back))
+        routes.append(Route(names[a], names[b], bends[::-1] if is_back else bends, is_back))
     return Layout(
         positions=dict(zip(names, positions, strict=False)),
-        lines=tuple(lines),
+        routes=tuple(routes),
         columns=max(columns, default=-1) + 1,
         rows=max((place.row for place in positions), default=-0.5) + 0.5,
     )

@@ -18,7 +18,7 @@ from django_belay.explanation.states import get_display_state, get_label
 from django_belay.explanation.times import format_elapsed
 from django_belay.models import JobState
 
-from .layout import Line, Position, arrange
+from .layout import Position, Route, arrange
 from .members import JobGraph, Node
 
 HEIGHT: Final = 44
@@ -83,8 +83,8 @@ def draw(graph: JobGraph, now: datetime) -> Diagram | None:
             )
             for box in boxes
         ],
-        strokes=[{"path": grid.path(line, positions), "is_back": line.is_back} for line in layout.lines],
-        has_cycle=any(line.is_back for line in layout.lines),
+        strokes=[{"path": grid.path(route, positions), "is_back": route.is_back} for route in layout.routes],
+        has_cycle=any(route.is_back for route in layout.routes),
         box_width=grid.width,
     )
 
@@ -133,13 +133,13 @@ class _Grid:
     def middle(self, row: float) -> int:
         return round(MARGIN + row * (HEIGHT + GAP_Y))
 
-    def path(self, line: Line[str], positions: dict[str, Position]) -> str:
+    def path(self, route: Route[str], positions: dict[str, Position]) -> str:
         """Return the SVG path for an edge. An edge that closes a cycle runs from right to left."""
-        enter, leave = (self.width, 0) if line.is_back else (0, self.width)
-        start, end = positions[line.source], positions[line.target]
+        enter, leave = (self.width, 0) if route.is_back else (0, self.width)
+        start, end = positions[route.source], positions[route.target]
         x, y = self.left(start.column) + leave, self.middle(start.row)
         parts = [f"M{x} {y}"]
-        for bend in line.bends:
+        for bend in route.bends:
             height = self.middle(bend.row)
             parts.append(_curve(x, y, self.left(bend.column) + enter, height))
             x, y = self.left(bend.column) + leave, height

@@ -18,14 +18,14 @@ from django_belay.storage.postgres.session import Session, StoreMixin
 #: Each statement in flight takes a connection. With only one, two slots would wait for each other.
 OVERLAP = 2
 #: One record of the parameter of ``mark_starts.sql``.
-Mark: TypeAlias = dict[str, Any]
+StartRecord: TypeAlias = dict[str, Any]
 
 
 class StartMixin(StoreMixin):
-    _start_writer: Coalescer[Mark, StartResult] | None
+    _start_writer: Coalescer[StartRecord, StartResult] | None
 
     def mark_start(self, lease: Lease, payload: JSON, *, scope: str, name: str, now: datetime) -> StartResult:
-        mark = {
+        record = {
             "id": lease.job_id,
             "leased_by": lease.leased_by,
             "payload": payload,
@@ -34,31 +34,31 @@ class StartMixin(StoreMixin):
             "now": now,
         }
         if self._start_writer is not None:
-            return self._start_writer.submit(mark)
-        return _write_one(self.session, mark)
+            return self._start_writer.submit(record)
+        return _write_one(self.session, record)
 
 
-def create_start_writer(session: Session) -> Coalescer[Mark, StartResult]:
+def create_start_writer(session: Session) -> Coalescer[StartRecord, StartResult]:
     """Return a coalescer that batches the start marks of different jobs."""
     return Coalescer(
         partial(_write_one, session), partial(_write, session), key=itemgetter("id"), overlap=OVERLAP
     )
 
 
-def _write_one(session: Session, mark: Mark) -> StartResult:
-    [result] = _write(session, [mark])
+def _write_one(session: Session, record: StartRecord) -> StartResult:
+    [result] = _write(session, [record])
     if isinstance(result, Contended):
         raise result
     return result
 
 
-def _write(session: Session, marks: Sequence[Mark]) -> list[StartResult | Contended]:
+def _write(session: Session, records: Sequence[StartRecord]) -> list[StartResult | Contended]:
     results: dict[int, StartResult | Contended] = {}
-    for job_id, has_signal, is_written in session.run("mark_starts", {"marks": json_text(marks)}):
+    for job_id, has_signal, is_written in session.run("mark_starts", {"marks": json_text(records)}):
         if has_signal:
             results[job_id] = "signalled"
         elif is_written:
             results[job_id] = "marked"
         else:
             results[job_id] = Contended(f"Job {job_id} is being changed by another transaction.")
-    return [results.get(mark["id"], "lease_lost") for mark in marks]
+    return [results.get(record["id"], "lease_lost") for record in records]

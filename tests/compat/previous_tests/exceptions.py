@@ -24,4 +24,5 @@ MOVED_NAMES: dict[str, str | None] = {
     "django_belay.engine.durable.context.async_context": "django_belay.engine.contexts.async_context",
     "django_belay.engine.durable.context.sync_context": "django_belay.engine.contexts.sync_context",
     "django_belay.engine.durable.cleanup.known_steps": "django_belay.engine.caller.known_steps",
+    "django_belay.records.job_log:Line": "django_belay.records.job_log:LogLine",
 }

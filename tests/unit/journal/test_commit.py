@@ -65,9 +65,9 @@ def start_thread(target: Any, *args: Any) -> threading.Thread:
     return thread
 
 
-def wait_for_waiters(journal: Journal, count: int) -> None:
+def wait_for_followers(journal: Journal, count: int) -> None:
     deadline = time.monotonic() + 60
-    while len(journal._commit._waiters) < count:
+    while len(journal._commit._followers) < count:
         assert time.monotonic() < deadline, "Timed out waiting for threads to block on the commit."
         time.sleep(0.001)
 
@@ -149,7 +149,7 @@ def test_lock_holder_can_wait_while_another_thread_writes(root: str, has_subscri
                 journal.append([insertion(2)])
 
         second = start_thread(append_under_lock)
-        wait_for_waiters(journal, 2 if has_subscriber else 1)
+        wait_for_followers(journal, 2 if has_subscriber else 1)
         gate.permits.release(2)
         first.join()
         second.join()
@@ -173,7 +173,7 @@ def test_interrupted_waiter_does_not_block_other_waiters(root: str, interrupted:
         gate.entered.get()
         for number in (2, 3, 4, 5):
             threads[number] = start_thread(append, number)
-            wait_for_waiters(journal, number - 1)
+            wait_for_followers(journal, number - 1)
         # The exception is raised when the thread wakes up. At that point thread 2 must write the next
         # batch, and thread 3 must wake thread 4.
         ctypes.pythonapi.PyThreadState_SetAsyncExc(

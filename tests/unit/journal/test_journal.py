@@ -204,7 +204,7 @@ def test_failed_write_raises_in_waiting_threads(root: str) -> None:
         for order in (2, 3):
             others.append(threading.Thread(target=append, args=(order,)))
             others[-1].start()
-            while len(journal._commit._waiters) < order - 1:
+            while len(journal._commit._followers) < order - 1:
                 time.sleep(0.001)  # The threads must submit their records in order.
         release.set()
         for thread in (first, *others):

@@ -68,7 +68,7 @@ class GroupCommit:
         self.generation = 0
         self.last_write_s: float | None = None
         self._leader: int | None = None  # ID of the thread that is writing.
-        self._waiters: list[_Waiter] = []
+        self._followers: list[_Follower] = []
         self._callbacks: list[CommitCallback] = []
         self._writer: threading.Thread | None = None
         self._write_signal = threading.Lock()
@@ -113,7 +113,7 @@ class GroupCommit:
             while self.generation == generation and self.durable_sequence < sequence:
                 self._check()
                 task = self._join_batch(sequence, generation)
-                if isinstance(task, _Waiter):
+                if isinstance(task, _Follower):
                     self._block(task)
                 elif task is not None:
                     self._lead(task)
@@ -150,8 +150,8 @@ class GroupCommit:
         if self._writer is not None and self._writer is not threading.current_thread():
             self._writer.join()
 
-    def _join_batch(self, sequence: int, generation: int) -> _Batch | _Waiter | None:
-        """Return a batch for this thread to write, a waiter to block on, or None if neither is needed."""
+    def _join_batch(self, sequence: int, generation: int) -> _Batch | _Follower | None:
+        """Return a batch for this thread to write, a follower to block on, or None if neither is needed."""
         with self._mutex:
             if (
                 self.generation != generation
@@ -160,9 +160,9 @@ class GroupCommit:
             ):
                 return None
             if self._leader is not None or self._writer is not None:
-                waiter = _Waiter(sequence)
-                self._waiters.append(waiter)
-                return waiter
+                follower = _Follower(sequence)
+                self._followers.append(follower)
+                return follower
             self._leader = threading.get_ident()
             return self._take_batch()
 
@@ -170,19 +170,19 @@ class GroupCommit:
         runs, self._runs = self._runs, []
         return _Batch(runs, self._planned, self._mark)
 
-    def _block(self, waiter: _Waiter) -> None:
+    def _block(self, follower: _Follower) -> None:
         try:
-            waiter.gate.acquire()
+            follower.gate.acquire()
         except BaseException:  # If interrupted, still wake the threads that depend on this one.
             with self._mutex:
-                if waiter in self._waiters:
-                    self._waiters.remove(waiter)
+                if follower in self._followers:
+                    self._followers.remove(follower)
                     raise
                 next_leader = self._choose_leader()
             _wake(next_leader)
             raise
         finally:
-            _wake(waiter.next_waiter)
+            _wake(follower.next_follower)
 
     def _lead(self, batch: _Batch) -> None:
         """Write a batch, then wake the threads waiting for it and the next leader."""
@@ -206,14 +206,14 @@ class GroupCommit:
             self._failure = failure
             if failure is None:
                 self.durable_sequence = last_sequence
-            waiting, self._waiters = self._waiters, []
-            # After a failure, wake all waiters so that each raises its own error.
+            waiting, self._followers = self._followers, []
+            # After a failure, wake all followers so that each raises its own error.
             done = [item for item in waiting if failure is not None or item.sequence <= last_sequence]
-            self._waiters = [item for item in waiting if failure is None and item.sequence > last_sequence]
-            # Each waiter wakes the next. Waking all at once causes GIL contention that adds about 50% to the
+            self._followers = [item for item in waiting if failure is None and item.sequence > last_sequence]
+            # Each follower wakes the next. Waking all at once causes GIL contention that adds about 50% to the
             # cost of appending a record.
-            for waiter, next_waiter in pairwise(done):
-                waiter.next_waiter = next_waiter
+            for follower, next_follower in pairwise(done):
+                follower.next_follower = next_follower
             next_leader = self._choose_leader()
             callbacks = self._callbacks
         _wake(next_leader)
@@ -224,8 +224,8 @@ class GroupCommit:
                 logger.exception("A journal commit callback failed; its subscriber may miss this batch.")
         _wake(done[0] if done else None)
 
-    def _choose_leader(self) -> _Waiter | None:
-        """Start the next background write, or return a waiter to wake as leader. Requires the mutex."""
+    def _choose_leader(self) -> _Follower | None:
+        """Start the next background write, or return a follower to wake as leader. Requires the mutex."""
         if self._leader is not None or self._failure is not None or self._stopped:
             return None
         if self._writer is not None:
@@ -233,7 +233,7 @@ class GroupCommit:
                 self._leader = _BACKGROUND
                 self._write_signal.release()
             return None
-        return self._waiters.pop(0) if self._waiters else None
+        return self._followers.pop(0) if self._followers else None
 
     def _run_writer(self) -> None:
         """Run the background thread, which writes a batch each time it is signaled."""
@@ -249,18 +249,18 @@ class GroupCommit:
                 logger.error("Could not write to the journal: %s", error)
 
 
-class _Waiter:
+class _Follower:
     """A thread that is waiting for a batch, linked to the next thread to wake."""
 
-    __slots__ = ("gate", "next_waiter", "sequence")
+    __slots__ = ("gate", "next_follower", "sequence")
 
     def __init__(self, sequence: int) -> None:
         self.sequence = sequence
-        self.next_waiter: _Waiter | None = None
+        self.next_follower: _Follower | None = None
         self.gate = threading.Lock()
         self.gate.acquire()
 
 
-def _wake(waiter: _Waiter | None) -> None:
-    if waiter is not None:
-        waiter.gate.release()
+def _wake(follower: _Follower | None) -> None:
+    if follower is not None:
+        follower.gate.release()

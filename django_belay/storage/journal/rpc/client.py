@@ -45,7 +45,7 @@ from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .listener import RemoteListener
 from .operations import METHODS, prepare_call
 
-_MARK: Final = struct.Struct(">Q")
+_MARKER: Final = struct.Struct(">Q")
 
 
 class HeldLeases:
@@ -150,8 +150,8 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         """Insert jobs, giving each a random marker so that a resent request doesn't insert it twice."""
-        marks = [mark for (mark,) in _MARK.iter_unpack(os.urandom(_MARK.size * len(jobs)))]
-        return self._insert(self.insert_marked, jobs, marks, now)
+        markers = [marker for (marker,) in _MARKER.iter_unpack(os.urandom(_MARKER.size * len(jobs)))]
+        return self._insert(self.insert_marked, jobs, markers, now)
 
     def _insert(
         self,
