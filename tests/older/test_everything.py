@@ -259,6 +259,6 @@ def test_commands_that_take_over_their_process(admin_client, tmp_path):
             STORAGE={"BACKEND": "django_belay.storage.journal", "OPTIONS": options},
         )
         eventually(lambda: handle.refresh().state == "succeeded", what=lambda: server.log)
-        server.await_log("Starting development server")
+        server.await_log("development server at")
         check_page(admin_client.get(reverse("admin:belay_job_change", args=[handle.id])))
         assert others.wait() == 0, others.log
