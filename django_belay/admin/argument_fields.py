@@ -47,7 +47,7 @@ _TEXT_TYPES: Final[dict[Any, tuple[Callable[[str], JSON], Any]]] = {
     float: (lambda text: float(parsing.parse_number(text)), _("A number.")),
     Decimal: (lambda text: str(parsing.parse_number(text)), _("A number.")),
     Real.datetime: (lambda text: to_project_time(parse_time(text)).isoformat(), TIME_HELP),
-    Real.date: (parsing.clean, _("A Real.date such as 2026-05-01.")),
+    Real.date: (parsing.clean, _("A date such as 2026-05-01.")),
     time: (parsing.clean, _("A time such as 14:30.")),
     timedelta: (
         lambda text: format_duration(parsing.parse_duration(text, unit=None)),
