@@ -13,6 +13,7 @@ from django.forms import BaseForm, FileField, Form
 from django_belay import conf
 from django_belay._api import control, form_data
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.boundary import running
 from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, Step
@@ -21,19 +22,15 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.state import format_state, is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import storage_for_client
-from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.waits.base import as_timeout
-from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     ApprovalNotPending,
     ConfigurationError,
     InvalidAnswer,
     InvalidInput,
-    SignalTimeout,
 )
 from django_belay.parsing.durations import Duration
-from django_belay.records.approval_record import describe_answer, open_requests
+from django_belay.records.approval_record import WAKE_UP, describe_answer, open_requests
 from django_belay.records.erasure import ERASED
 from django_belay.records.reserved import ANSWER, REQUEST
 from django_belay.records.step_history import Header, read_value, unwrap
@@ -58,10 +55,6 @@ __all__ = [
     "reject",
     "request",
 ]
-
-# A signal payload that makes the job look for recorded answers.
-_WAKE_UP = "answered"
-_TIMED_OUT = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,7 +179,7 @@ class _Request:
         initial: Mapping[str, Any] | None,
     ) -> None:
         self._initial = initial or {}
-        self._prompt, self._timeout, self._form = prompt, as_timeout(timeout), form
+        self._prompt, self._timeout, self._form = prompt, running.as_timeout(timeout), form
         if form is not None or initial:
             _check_form(form)
         self.attempt, self._call = require_attempt(), current_step().name
@@ -204,20 +197,20 @@ class _Request:
         self._initial = _read_initial(recorded)
         self._deadline = parse_utc_timestamp(recorded["until"])
 
-    def create_wait(self) -> _AnswerWait:
+    def create_wait(self) -> running.AnswerWait:
         now = self.attempt.services.clock.now()
         remaining = None if self._deadline is None else max(self._deadline - now, timedelta(0))
-        return _AnswerWait(self.attempt, self._call, remaining, newer=True)
+        return running.AnswerWait(self.attempt, self._call, remaining, newer=True)
 
     def accept(self, payload: JSON) -> None:
         """Set ``answer`` after a wait, unless the signal that ended it is not a valid answer."""
         steps = self.attempt.steps
         with self.attempt.run.engine():
-            answer = (found := _find_answer(self.attempt, self._call)) and read_value(found)
-        if answer is None and payload is _TIMED_OUT:
+            answer = (found := running.find_answer(self.attempt, self._call)) and read_value(found)
+        if answer is None and payload is running.TIMED_OUT:
             answer = {**_new_answer(False, "", "", {}), "timed_out": True}
         # An earlier run has rejected the signal if it started another wait.
-        if answer is None and payload != _WAKE_UP and not any(steps.history.unused(self._call)):
+        if answer is None and payload != WAKE_UP and not any(steps.history.unused(self._call)):
             answer = _read_signal(self.attempt.run.job, payload, self._form, self._initial)
         if answer is not None:
             steps.skip(self._call)
@@ -228,33 +221,6 @@ class _Request:
             self.attempt.calls.record_started(self._sequence)
             header = Header(parents=self._sequence.parents)
             return unwrap(self.attempt.steps.record(prefix + self._call, header.wrap(value)))
-
-
-class _AnswerWait(SignalWait):
-    """A wait that also ends if the request has an answer whose signal was lost."""
-
-    must_park = True  # pending() lists the requests of parked jobs.
-
-    @staticmethod
-    def _get_recipient(attempt: Attempt) -> Job:
-        return attempt.run.job  # People answer the job that shows the request, even if it is a cleanup job.
-
-    def find(self) -> WaitOutcome | None:
-        if answer := _find_answer(self._attempt, self.signal.name):
-            return WaitOutcome(payload=_WAKE_UP, inserted_at=answer.inserted_at)
-        return super().find()
-
-    def result(self) -> JSON:
-        try:
-            return super().result()
-        except SignalTimeout:
-            return _TIMED_OUT
-
-
-def _find_answer(attempt: Attempt, call: str) -> Step | None:
-    """Read an answer from the storage, because it can be newer than the history that this run loaded."""
-    storage, job_id = attempt.services.storage, attempt.run.job.id
-    return attempt.steps.retry(lambda: storage.find_step(job_id, ANSWER + call))
 
 
 def _check_form(form: object) -> None:
@@ -404,7 +370,7 @@ def _answer(
         recorded = {record.name for record in steps}
         for name in list_awaited_names(job):
             if ANSWER + name in recorded:
-                control.signal(job_scope(job_id), name, _WAKE_UP)  # The first sender may have crashed.
+                control.signal(job_scope(job_id), name, WAKE_UP)  # The first sender may have crashed.
         raise ApprovalNotPending(
             f"Job {job_id} has no pending approval request{_explain_not_pending(job, steps, request_id)}."
         )
@@ -426,7 +392,7 @@ def _answer(
     else:
         control.submit(write, lambda _: None)
     for name in (name for name in requests if name in names):
-        control.signal(job_scope(job_id), name, _WAKE_UP)
+        control.signal(job_scope(job_id), name, WAKE_UP)
 
 
 def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None) -> str:

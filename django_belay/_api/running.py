@@ -19,21 +19,37 @@ from django_belay.engine.durable.arguments.fingerprints import fingerprint_argum
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.next_call import was_next
 from django_belay.engine.durable.calls.step_call import StepCall
-from django_belay.engine.durable.running_job import EnqueueCall, RunningJob, note_data_to_save, note_saved
+from django_belay.engine.durable.running_job import (
+    EnqueueCall,
+    RunningJob,
+    note_data_to_save,
+    note_saved,
+    note_task_sent,
+)
+from django_belay.engine.durable.waits.answers import TIMED_OUT, AnswerWait, find_answer
+from django_belay.engine.durable.waits.base import as_timeout
 from django_belay.engine.durable.waits.deadlocks import list_blocked
+from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 
 __all__ = [
+    "TIMED_OUT",
+    "AnswerWait",
     "EnqueueCall",
     "RunningJob",
+    "as_timeout",
     "call_step",
+    "find_answer",
     "get_async_context",
     "get_context",
     "insert_fork",
     "list_blocked",
     "note_data_to_save",
+    "note_rejected_input",
     "note_saved",
+    "note_task_sent",
     "replay",
+    "snooze_for_newer_code",
     "was_next",
 ]
 

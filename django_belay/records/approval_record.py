@@ -40,3 +40,7 @@ def describe_answer(value: bytes | None) -> str:
     if answer["timed_out"]:
         return f"timed out at {answer['at']}"
     return f"was {'approved' if answer['approved'] else 'rejected'} by {answer['by']} at {answer['at']}"
+
+
+# A signal payload that makes the job look for recorded answers.
+WAKE_UP = "answered"

@@ -6,11 +6,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 
 from django_belay import conf
+from django_belay._api.boundary import running
 from django_belay._api.outcome_signals import task_listeners
 from django_belay._api.timezones import to_project_time
 from django_belay._compat.django import set_return_value
@@ -21,8 +22,6 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.engine.contexts.sync_context import JobContext, get_attempt
-from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.inputs.signatures import read_signature
 from django_belay.inputs.tasks import TaskCodec
@@ -31,6 +30,9 @@ from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskContext, task_signals, to_json
 from django_belay.tasks_backend._result import build_task_result, to_task_status, update_result, worker_id
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
 
 #: Returns the sender of task signals, which is the backend class, for a ``TASKS`` alias.
 GetSender = Callable[[str], type]
@@ -109,8 +111,8 @@ def _run(
         try:
             read_signature(task.func).bind_partial(*leading, *args, **kwargs)
         except TypeError as error:
-            snooze_for_newer_code(attempt.services, ctx.job, error)
-            note_rejected_input(attempt, raised)
+            running.snooze_for_newer_code(attempt.services, ctx.job, error)
+            running.note_rejected_input(attempt, raised)
         raise
     try:
         return to_json(value)

@@ -1,0 +1,39 @@
+"""The wait of ``approvals.request()``."""
+
+from __future__ import annotations
+
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
+from django_belay.exceptions import SignalTimeout
+from django_belay.records.approval_record import WAKE_UP
+from django_belay.records.reserved import ANSWER
+
+TIMED_OUT = object()
+
+
+class AnswerWait(SignalWait):
+    """A wait that also ends if the request has an answer whose signal was lost."""
+
+    must_park = True  # pending() lists the requests of parked jobs.
+
+    @staticmethod
+    def _get_recipient(attempt: Attempt) -> Job:
+        return attempt.run.job  # People answer the job that shows the request, even if it is a cleanup job.
+
+    def find(self) -> WaitOutcome | None:
+        if answer := find_answer(self._attempt, self.signal.name):
+            return WaitOutcome(payload=WAKE_UP, inserted_at=answer.inserted_at)
+        return super().find()
+
+    def result(self) -> JSON:
+        try:
+            return super().result()
+        except SignalTimeout:
+            return TIMED_OUT
+
+
+def find_answer(attempt: Attempt, call: str) -> Step | None:
+    """Read an answer from the storage, because it can be newer than the history that this run loaded."""
+    storage, job_id = attempt.services.storage, attempt.run.job.id
+    return attempt.steps.retry(lambda: storage.find_step(job_id, ANSWER + call))
