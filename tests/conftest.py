@@ -32,6 +32,10 @@ from tests.selection import (
     runs_without_full,
 )
 
+pytest.register_assert_rewrite(
+    *(".".join(path.relative_to(ROOT).with_suffix("").parts) for path in ROOT.glob("tests/**/*_helpers.py"))
+)
+
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
 settings.register_profile(

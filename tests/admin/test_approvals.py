@@ -23,6 +23,7 @@ from django_belay.admin import approval_query, job_query
 from django_belay.admin import approvals as inbox
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain
+from tests.admin.approvals_helpers import RefundForm, start
 from tests.admin.helpers import act, insert, page_text, signed_state, user_with
 from tests.app import jobs
 from tests.integration.manual_worker import park
@@ -31,17 +32,6 @@ from tests.project_kind import ADMIN, project_time
 pytestmark = pytest.mark.django_db
 
 URL = f"{ADMIN}belay/approval/"
-
-
-class RefundForm(forms.Form):
-    amount = forms.DecimalField(max_value=500)
-    comment = forms.CharField(label="Note to the customer", required=False)
-
-
-@job(kind="inbox.refund", max_attempts=1)
-def refund(order_id: int) -> list[Any]:
-    decision = approvals.request(f"Refund <b>order</b> {order_id}?", timeout=3600, form=RefundForm)
-    return [decision.approved, decision.by, decision.comment, {k: str(v) for k, v in decision.data.items()}]
 
 
 @job(kind="inbox.several", max_attempts=1)
@@ -73,13 +63,6 @@ decided: list[dict[str, Any]] = []
 async def prefilled(**extra: Any) -> None:
     initial = {**PREFILLED, "team": await Group.objects.afirst(), "copies": Group.objects.all(), **extra}
     decided[:] = [(await approvals.arequest("Refund?", form=PrefilledForm, initial=initial)).data]
-
-
-def start(*order_ids: int) -> list[int]:
-    ids = [refund.enqueue(order_id).id for order_id in order_ids]
-    drain()
-    wait_for_index()
-    return ids
 
 
 def answer(user: Client, job_id: int, decision: str, url: str = URL, comment: str = "", **data: str) -> Any:

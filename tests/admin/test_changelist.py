@@ -20,13 +20,13 @@ from django_belay import job
 from django_belay.admin import job_query
 from django_belay.admin.changelist import views
 from django_belay.admin.job import JobAdmin
-from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Awaiting, Failed, Retried
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.testing import drain
+from tests.admin.changelist_helpers import ids, insert
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
-from tests.integration.manual_worker import ack, claim, park, run, storage
+from tests.integration.manual_worker import ack, claim, park, run
 from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
@@ -47,22 +47,10 @@ def get_list(admin_client: Client) -> GetList:
     return get
 
 
-def ids(page: str) -> list[int]:
-    """Return the job IDs on a page, in order."""
-    return [int(job_id) for job_id in re.findall(r"/job/(\d+)/change/", page)]
-
-
 def link(page: str, text: str) -> str | None:
     """Return the query string of the link with the given text."""
     match = re.search(rf'<a href="(\?[^"]*)"[^>]*>{text}</a>', page)
     return match[1].replace("&amp;", "&") if match else None
-
-
-def insert(*rows: dict[str, Any], ago: timedelta = timedelta()) -> list[int]:
-    """Insert jobs directly into storage and return their IDs."""
-    now = datetime.now(UTC) - ago
-    new_jobs = [NewJob(**{"kind": "shop.send", "queue": "mail", "input": {}, **row}) for row in rows]
-    return [inserted.job_id for inserted in storage().insert_jobs(new_jobs, now=now)]
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, simulated_time
 from django_belay.testing.clock import SimClock
+from tests.admin.detail_helpers import HOSTILE, in_order, read
 from tests.admin.helpers import user_with
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, park, run, storage
@@ -30,25 +31,11 @@ from tests.project_kind import User
 
 pytestmark = pytest.mark.django_db
 
-HOSTILE = "<script>alert(1)</script>\u202e"
-
 
 @pytest.fixture
 def clock() -> Iterator[SimClock]:
     with simulated_time() as simulated:
         yield simulated
-
-
-def read(client: Client, job_id: int, page: str = "change", **query: Any) -> str:
-    """Return a job page's visible text on a single line."""
-    response = client.get(reverse(f"admin:belay_job_{page}", args=[job_id]), query)
-    assert response.status_code == 200
-    text = re.sub(r"<(script|title).*?</\1>|<[^>]+>", " ", response.content.decode(), flags=re.S)
-    return " ".join(unescape(text).split())
-
-
-def in_order(text: str, *parts: str) -> bool:
-    return re.search(".*".join(map(re.escape, parts)), text) is not None
 
 
 def test_timeline_shows_full_history(admin_client: Client, clock: SimClock) -> None:
@@ -295,7 +282,7 @@ def test_missing_value_returns_404(admin_client: Client) -> None:
 
 @pytest.mark.postgres
 def test_malformed_job_is_displayed(admin_client: Client) -> None:
-    from tests.integration.storage.test_foreign_rows import add_step, insert
+    from tests.integration.storage.foreign_rows_helpers import add_step, insert
 
     job_id = insert(
         state="last_error", ready_at="infinity", started_at="294276-01-01", errors='[1, {"at": "x"}, null]',

@@ -5,17 +5,18 @@ import pytest
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain, override_belay
 from tests.admin.helpers import act, confirm, page_text, signed_state
-from tests.admin.test_repair import buttons
+from tests.admin.repair_helpers import buttons
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import done
-from tests.integration.commands import test_final_work as final
+from tests.integration.commands import advice_helpers
+from tests.integration.commands import final_work_helpers as final
 
 clock = programs.clock
 
 
 def start(function):
-    handle = final.start(function)
+    handle = advice_helpers.start(function)
     wait_for_index()
     return handle.id
 

@@ -5,13 +5,13 @@ from django.urls import reverse
 from django_belay import step
 from django_belay.contract.outcome import Failed
 from tests.admin.helpers import act, confirm, insert, page_text, run_action
-from tests.integration.api import programs, test_forced_retry
+from tests.integration.api import forced_retry_helpers, programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
+from tests.integration.api.forced_retry_helpers import deliver
 from tests.integration.api.programs import fail_once, finish
-from tests.integration.api.test_forced_retry import deliver
 from tests.integration.manual_worker import run
 
-clock, fail = programs.clock, test_forced_retry.fail
+clock, fail = programs.clock, forced_retry_helpers.fail
 
 
 def read_page(client, job_id):

@@ -5,10 +5,10 @@ import re
 
 from django.urls import reverse
 
+from tests.admin.detail_helpers import in_order, read
 from tests.admin.helpers import act, confirm, page_text
-from tests.admin.test_detail import in_order, read
-from tests.admin.test_repair import buttons
-from tests.integration.api import test_frozen_mismatches as frozen
+from tests.admin.repair_helpers import buttons
+from tests.integration.api import frozen_mismatches_helpers as frozen
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import start
 

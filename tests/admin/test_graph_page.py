@@ -124,7 +124,7 @@ def test_tree_shows_parent_and_children(admin_client: Client) -> None:
 
 @pytest.mark.postgres
 def test_cycles_and_missing_dependencies_are_displayed(admin_client: Client) -> None:
-    from tests.integration.storage.test_foreign_rows import insert
+    from tests.integration.storage.foreign_rows_helpers import insert
 
     row = {"workflow_id": "odd", "state": "held"}
     insert(**row, wf_name="a", wf_deps=["b"])

@@ -10,8 +10,8 @@ from django.test import Client
 from django.urls import reverse
 
 from django_belay.inspection.waiting import wait_for_index
+from tests.admin.changelist_helpers import ids, insert
 from tests.admin.helpers import act, page_text, signed_state
-from tests.admin.test_changelist import ids, insert
 from tests.app import jobs
 from tests.project_kind import ADMIN
 

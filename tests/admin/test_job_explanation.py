@@ -22,10 +22,10 @@ from django_belay.engine.run import current_run
 from django_belay.models import Job
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
+from tests.admin.detail_helpers import in_order, read
 from tests.admin.helpers import act, page_text, run_action, signed_state, user_with
-from tests.admin.test_detail import in_order, read
-from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
-from tests.admin.test_timeline import read_timeline
+from tests.admin.repair_helpers import buttons, calls, fork_points, job_page, research, start
+from tests.admin.timeline_helpers import read_timeline
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, storage
 from tests.project_kind import ADMIN

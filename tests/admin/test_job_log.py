@@ -15,14 +15,14 @@ from django.db import transaction
 from django.utils.functional import SimpleLazyObject
 from django.views.decorators.debug import sensitive_variables
 
-from django_belay import client, conf, job, step
-from django_belay.contract.job import Lease
+from django_belay import client, job, step
 from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.records.job_log import LogLine, LogMessage, Tail
+from django_belay.records.job_log import Tail
 from django_belay.registry import registry
 from django_belay.testing import drain
 from tests.admin.helpers import user_with
+from tests.admin.job_log_helpers import store_log
 from tests.app import jobs, tasks
 from tests.integration.manual_worker import claim, storage
 from tests.project_kind import ADMIN
@@ -35,13 +35,6 @@ logger = logging.getLogger("shop.stock")
 def job_logs(settings, monkeypatch, remove_log_handler):
     settings.BELAY = {**settings.BELAY, "JOB_LOGS": True, "ENCRYPTION_KEYS": [bytes(32)]}
     monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
-
-
-def store_log(claimed, *texts):
-    now = conf.clock().now()
-    tail = Tail(tuple(LogLine(now, 1, LogMessage("WARNING", "shop.jobs", "fetch#1", text)) for text in texts))
-    storage().put_logs([Lease.from_job(claimed)], [tail.encode()], now=now)
-    wait_for_index()
 
 
 def show(job_id, *options):

@@ -4,11 +4,11 @@ import pytest
 
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain
+from tests.admin.detail_helpers import read
 from tests.admin.helpers import act, confirm, page_text
-from tests.admin.test_detail import read
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
-from tests.integration.commands.test_old_keys import LATE, WARNING, payment
+from tests.integration.commands.old_keys_helpers import LATE, WARNING, payment
 
 clock = programs.clock
 

@@ -20,8 +20,9 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
-from django_belay.storage.base import CronRow, NodeRow
+from django_belay.storage.base import CronRow
 from django_belay.testing import drain
+from tests.admin.overview_helpers import send_heartbeat
 from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
 from tests.project_kind import User
@@ -55,14 +56,6 @@ def get_table(client: Client, section: str) -> dict[str, dict[str, str]]:
         }
         for name, cells in re.findall(r'<th scope="row">(.*?)</th>(.*?)</tr>', table, re.DOTALL)
     }
-
-
-def send_heartbeat(**options: Any) -> None:
-    """Record a worker process's heartbeat. The process is healthy unless ``options`` override its fields."""
-    now = datetime.now(UTC)
-    stats = {"queues": {"default": 10, "mail": 5, "ai": 5}, "running": 0, "free": 100}
-    node = {"incarnation": "web-1:1", "node": "web-1", "started_at": now - timedelta(hours=1)}
-    storage().heartbeat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": stats, **options}))
 
 
 def test_admin_index_links_to_overview(viewer: Client) -> None:

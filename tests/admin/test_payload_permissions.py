@@ -17,8 +17,8 @@ from django_belay.contract.outcome import Cancelled, Failed
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Signal
 from django_belay.storage.base import CronRow
+from tests.admin.changelist_helpers import insert
 from tests.admin.helpers import run_action, user_with
-from tests.admin.test_changelist import insert
 from tests.integration.manual_worker import ack, claim, run, storage
 from tests.project_kind import User
 

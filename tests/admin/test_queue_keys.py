@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 from datetime import timedelta
-from io import StringIO
 
 import pytest
-from django.core.management import call_command
 from django.urls import reverse
 
 from django_belay import conf, queues
@@ -18,6 +16,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.queries import keys
 from django_belay.testing import drain, override_belay
 from tests.admin.helpers import page_text, user_with
+from tests.admin.queue_keys_helpers import command
 from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
 
@@ -42,11 +41,6 @@ def add(*tenants, key="tenant", **columns):
     inserted = storage().insert_jobs(new, now=conf.clock().now())
     wait_for_index(5)
     return [job.job_id for job in inserted]
-
-
-def command(*arguments):
-    call_command(*arguments, stdout=(out := StringIO()))
-    return " ".join(out.getvalue().split())
 
 
 def read_busiest():

@@ -14,17 +14,16 @@ from django.contrib.auth.models import Permission
 from django.test import Client
 from django.urls import reverse
 
-from django_belay import Budget, Cost, Workflow, client, job, step
+from django_belay import Budget, Workflow, client, job
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, make_failed_job, page_text, run_action, signed_state, user_with
+from tests.admin.repair_helpers import buttons, calls, fork_points, job_page, research, start
 from tests.app import jobs
 from tests.integration.manual_worker import claim, park, run
 
 pytestmark = pytest.mark.django_db
-
-calls: list[str] = []
 
 
 @pytest.fixture(autouse=True)
@@ -33,43 +32,10 @@ def clear_calls() -> Iterator[None]:
     calls.clear()
 
 
-@step(cost=Cost(usd="0.40", tokens=10))
-def ask(topic: str) -> str:
-    calls.append(topic)
-    if topic == "fail" and calls.count(topic) == 1:
-        raise ValueError(topic)
-    return topic
-
-
-@job(kind="repair.research", max_attempts=1)
-def research(topics: list[str]) -> list[str]:
-    return [ask(topic) for topic in topics]
-
-
 @job(kind="repair.parent", max_attempts=1)
 def parent(ctx: Any) -> None:
     ctx.spawn("child", research, {"topics": list("abc")})
     ctx.wait_children()
-
-
-def job_page(user: Client, job_id: int) -> Any:
-    wait_for_index()
-    return user.get(reverse("admin:belay_job_change", args=[job_id]))
-
-
-def buttons(user: Client, job_id: int) -> tuple[list[str], list[str]]:
-    context = job_page(user, job_id).context
-    leading, other = (
-        [button.label for button in context[f"{name}_buttons"]] for name in ("leading", "other")
-    )
-    return leading, other
-
-
-def start(definition: Any, *args: Any, **options: Any) -> int:
-    job_id: int = definition.using(**options).enqueue(*args).id
-    drain()
-    wait_for_index()
-    return job_id
 
 
 def make_retrying_job() -> int:
@@ -154,10 +120,6 @@ def test_child_stopped_by_a_shared_budget_leads_to_its_root() -> None:
     assert run_action(user, "retry_budget", root, usd="5") == ["1 job was retried."]
     drain()
     assert [client.get(job_id).state for job_id in (root, child.id)] == ["succeeded", "succeeded"]
-
-
-def fork_points(user: Client, job_id: int) -> list[str]:
-    return re.findall(r'name="step" value="([^"]+)"', job_page(user, job_id).content.decode())
 
 
 def test_fork_from_a_step_in_the_timeline(admin_client: Client) -> None:

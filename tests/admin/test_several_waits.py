@@ -12,8 +12,8 @@ from django_belay import client as belay
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.records.reserved import MESSAGE_SIGNAL
+from tests.admin.detail_helpers import HOSTILE, read
 from tests.admin.helpers import act
-from tests.admin.test_detail import HOSTILE, read
 from tests.app import jobs
 from tests.behaviour.operations import make_awaiting
 from tests.integration.manual_worker import ack, claim, storage

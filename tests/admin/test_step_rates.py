@@ -24,7 +24,7 @@ from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 from django_belay.testing import override_belay
 from tests.admin.helpers import page_text, user_with
-from tests.admin.test_queue_keys import command
+from tests.admin.queue_keys_helpers import command
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db

@@ -12,7 +12,7 @@ from django_belay import Cost, approvals, client, job, patched, step
 from django_belay.exceptions import SignalTimeout
 from django_belay.models import Step
 from django_belay.testing import drain
-from tests.admin.test_detail import HOSTILE, in_order, read
+from tests.admin.detail_helpers import HOSTILE, in_order, read
 
 pytestmark = pytest.mark.django_db
 

@@ -14,8 +14,8 @@ from django_belay.admin import tabs
 from django_belay.contract.outcome import Failed
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import JobQuerySet
+from tests.admin.approvals_helpers import start
 from tests.admin.helpers import user_with
-from tests.admin.test_approvals import start
 from tests.app import jobs
 from tests.integration.manual_worker import park, run
 

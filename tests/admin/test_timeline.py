@@ -13,8 +13,9 @@ from django_belay.admin.actions import repair
 from django_belay.admin.detail import queries
 from django_belay.storage.base import ClaimRound, Demand
 from django_belay.testing import drain
+from tests.admin.detail_helpers import in_order, read
 from tests.admin.helpers import page_text, run_action, user_with
-from tests.admin.test_detail import in_order, read
+from tests.admin.timeline_helpers import read_timeline
 from tests.app import jobs
 from tests.behaviour.operations import claim_under_limits
 from tests.integration.manual_worker import claim, storage
@@ -54,10 +55,6 @@ def chat(ctx, turns: int = 0) -> None:
         ctx.reply(message, message.payload.upper())
         ctx.publish({"turns": turn + 1})
     ctx.continue_as_new(turns=turns + 2)
-
-
-def read_timeline(browser, job_id: int, **query) -> str:
-    return read(browser, job_id, **query).partition("Timeline")[2].partition("All columns")[0]
 
 
 def approve_in_admin(browser, user: User, job_id: int) -> str:

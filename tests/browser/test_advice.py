@@ -7,7 +7,7 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import do, done
-from tests.integration.commands.test_advice import child, order, start
+from tests.integration.commands.advice_helpers import child, order, start
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("restore_registry")]
 

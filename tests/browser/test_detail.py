@@ -13,7 +13,7 @@ from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import NewStep
 from django_belay.testing import simulated_time
-from tests.admin.test_job_log import store_log
+from tests.admin.job_log_helpers import store_log
 from tests.admin.themes import use_theme
 from tests.app import jobs, timeline_jobs
 from tests.browser.conftest import AdminTab, drain_in_thread, each_display

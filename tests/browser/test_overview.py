@@ -16,7 +16,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Awaiting, Failed, Retried, Succeeded
 from django_belay.storage.base import Ack, NewStep, NodeRow
 from django_belay.testing.clock import SimClock
-from tests.admin.test_overview import send_heartbeat
+from tests.admin.overview_helpers import send_heartbeat
 from tests.app import jobs
 from tests.browser.conftest import DISPLAYS, AdminTab
 from tests.browser.demo import create_demo

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.celery.test_bridge import both_storages, call, create, summary
+from tests.celery.bridge_helpers import call, create, summary
+from tests.projects.project import both_storages
 
 MEMORY = "CELERY_BROKER_URL = 'memory://site'"
 LENGTH = """

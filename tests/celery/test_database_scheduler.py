@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.celery.test_beat import HOST, HOSTS, create, wait_for_runs
+from tests.celery.beat_helpers import HOST, HOSTS, create, wait_for_runs
 
 pytest.importorskip("django_celery_beat")
 

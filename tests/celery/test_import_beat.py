@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.management import CommandError, call_command
 
-from tests.celery.test_beat import create
+from tests.celery.beat_helpers import create
 
 pytest.importorskip("django_celery_beat")
 

@@ -5,7 +5,7 @@ import mmap
 import psutil
 import pytest
 
-from tests.celery.test_bridge import call, create, summary
+from tests.celery.bridge_helpers import call, create, summary
 
 MIB = 1024 * 1024
 

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.celery.test_bridge import call, create, summary
+from tests.celery.bridge_helpers import call, create, summary
 
 pytestmark = pytest.mark.slow
 

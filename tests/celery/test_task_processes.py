@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.celery.test_bridge import call, create, skip_backoff, summary
-from tests.celery.test_worker import start_backlog
+from tests.celery.bridge_helpers import call, create, skip_backoff, summary
+from tests.celery.worker_helpers import start_backlog
 
 
 @pytest.mark.slow

@@ -4,8 +4,10 @@ from textwrap import dedent
 
 import pytest
 
-from tests.celery.test_bridge import QUICK_RECLAIM, both_storages, call, create, kill, skip_backoff, summary
-from tests.projects.test_forks import TELEMETRY
+from tests.celery.bridge_helpers import call, create, kill, skip_backoff, summary
+from tests.celery.worker_helpers import start_backlog
+from tests.projects.forks_helpers import TELEMETRY
+from tests.projects.project import both_storages
 
 STARTUP = """
     from contextvars import ContextVar
@@ -378,26 +380,6 @@ def test_celerys_test_worker_runs_tasks_without_the_broker(project):
     """
     assert call(project, code).split() == ["3", "7"]
     assert summary(project) == [("add", "ready", 0)] * 2
-
-
-def start_backlog(project, short_s, setup="", concurrency=1):
-    """Run two short tasks and a blocking one in a single slot, and wait until the next is claimed ahead."""
-    tasks = f"""
-        from django_belay.engine.worker import successors
-
-        successors.MAX_WAIT_S, successors.MAX_PER_SLOT = {short_s}, 1
-
-        @app.task
-        def work(number):
-            note(str(number))
-            if number == 2:
-                wait_for("go")
-    """
-    create(project, dedent(tasks) + dedent(setup), QUEUES={"celery": 1, "default": 1}, **QUICK_RECLAIM)
-    call(project, "for number in range(5): work.delay(number)")
-    worker = project.start_worker(f"--concurrency={concurrency}")
-    project.until(lambda: "2" in project.notes())
-    return worker
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import RecoveredStore, recover
 from django_belay.storage.journal.format.manifest import INFINITY
 
-from .test_store_v2_vectors import load, make_params
+from .store_v2_vectors_helpers import load, make_params
 
 STORES = load("stores.json")
 REFERENCE = load("reference-stores.json")

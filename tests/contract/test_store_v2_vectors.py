@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,19 +22,8 @@ from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import check_continuity
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import decode_value, encode_value
-from tests.prerequisites import vectors
+from tests.contract.store_v2_vectors_helpers import VECTOR_DIR, load, make_params
 from tests.unit.journal.helpers import decode_legacy_marker, encode_event_v1, encode_record
-
-VECTOR_DIR = vectors("store-v2")
-
-
-def load(name: str) -> list[dict[str, Any]]:
-    cases: list[dict[str, Any]] = json.loads((VECTOR_DIR / name).read_text())
-    return cases
-
-
-def make_params(cases: list[dict[str, Any]]) -> list[Any]:
-    return [pytest.param(case, id=case["id"]) for case in cases]
 
 
 def event_bytes(name: str) -> bytes:

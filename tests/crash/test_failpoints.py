@@ -31,6 +31,7 @@ from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
 from tests.unit.journal.history import History
 
+from .failpoints_helpers import read_tree
 from .power_cut import Recorder
 
 SYNC = JournalOptions(
@@ -114,10 +115,6 @@ def test_disk_writes_are_confined_to_two_modules() -> None:
     """disk.py wraps each system call in a failpoint. Only the writer process calls them directly."""
     modules = {path.name for path in sources() if WRITE_CALL.search(path.read_text())}
     assert modules == {"disk.py", "writer_process.py"}
-
-
-def read_tree(root: Path) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in root.rglob("*")}
 
 
 Operation = Callable[[str], object]

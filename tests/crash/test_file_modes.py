@@ -18,7 +18,7 @@ from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory, StartupStatus
 from tests.prerequisites import ROOT
 
-from .test_owners import add
+from .owners_helpers import add
 from .waiting import wait_until
 
 MANAGE = """

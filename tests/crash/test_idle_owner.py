@@ -21,10 +21,10 @@ from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.prerequisites import ROOT
-from tests.unit.journal.test_command import run_json
+from tests.unit.journal.command_helpers import run_json
 
-from .test_replace import insert
-from .test_two_projects import Projects
+from .replace_helpers import insert
+from .two_projects_helpers import Projects
 from .waiting import wait_until
 
 pytestmark = pytest.mark.slow

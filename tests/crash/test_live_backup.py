@@ -9,10 +9,10 @@ import pytest
 
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from tests.unit.journal.test_command import run
+from tests.unit.journal.command_helpers import run
 
+from .owner_kills_helpers import assert_confirmed_writes, open_store, wait_for_progress
 from .owners import Client, managed_owners
-from .test_owner_kills import assert_confirmed_writes, open_store, wait_for_progress
 from .waiting import wait_until
 
 WRITE = ("--durability", "write")

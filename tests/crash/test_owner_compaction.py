@@ -25,8 +25,8 @@ from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim
 
+from .owner_kills_helpers import assert_confirmed_writes, open_store, wait_for_progress
 from .owners import Client, Owners, managed_owners
-from .test_owner_kills import assert_confirmed_writes, open_store, wait_for_progress
 from .waiting import wait_until
 
 HOUR = timedelta(hours=1)

@@ -32,18 +32,13 @@ from django_belay.storage.journal.rpc import owner
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from django_belay.storage.journal.rpc.owner import Owner
 from tests.prerequisites import ROOT
 
+from .owner_faults_helpers import NOBODY, NOW, OPTIONS, as_nobody, is_stopped, needs_root
 from .owners import Owners, managed_owners
-from .test_owners import add, find_writer_pid, ids
+from .owners_helpers import add, find_writer_pid, ids
 from .waiting import TIMEOUT_S, wait_until
-
-OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
-NOBODY = 65534
-NOW = datetime(2026, 6, 1, tzinfo=UTC)
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 
 
 @pytest.fixture
@@ -250,49 +245,6 @@ def open_directory() -> Iterator[Path]:
         yield Path(path)
 
 
-_AS_NOBODY = """
-import os, sys
-from datetime import UTC, datetime
-from pathlib import Path
-from django_belay.storage.base import JobFilter
-from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Connector
-from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
-
-os.setgid(65534), os.setuid(65534)
-directory = JournalDirectory(Path(sys.argv[1]))
-
-def client():
-    store = RemoteStore(Connector(directory, start=lambda: None), timeout_s=float(sys.argv[2]))
-    store.list_jobs(JobFilter(), limit=1)
-
-def owner():
-    Owner.open(directory, OwnerOptions(durability="write", validated_filesystem=True), now=datetime.now(UTC))
-
-for work in (client, owner):
-    try:
-        work()
-    except Exception as error:
-        print(type(error).__name__, error)
-    else:
-        print("no error")
-"""
-
-
-def as_nobody(directory: Path, *, timeout_s: float) -> list[str]:
-    """Return the errors that another user gets as a client and as an owner of the journal."""
-    result = subprocess.run(
-        [sys.executable, "-c", _AS_NOBODY, str(directory), str(timeout_s)],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert result.returncode == 0, result.stderr
-    return result.stdout.splitlines()
-
-
 @needs_root
 def test_file_permissions_keep_other_users_out(open_directory: Path) -> None:
     with managed_owners(open_directory / "belay") as owners, closing(owners.connect()) as store:
@@ -331,14 +283,6 @@ def test_regular_file_at_the_socket_path_is_replaced(owners: Owners) -> None:
     with closing(owners.connect()) as store:
         add(store)
         assert owners.journal_dir.socket.is_socket()
-
-
-def is_stopped(pid: int) -> bool:
-    """Return whether every thread of a process is stopped."""
-    states = [
-        path.read_text().rpartition(")")[2].split()[0] for path in Path(f"/proc/{pid}/task").glob("*/stat")
-    ]
-    return set(states) == {"T"}
 
 
 def test_stopped_owner_is_not_replaced(owners: Owners) -> None:

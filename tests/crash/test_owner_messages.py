@@ -21,9 +21,9 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, TooMuch
 from django_belay.storage.journal.rpc.owner import Owner
 
+from .owner_faults_helpers import NOW, OPTIONS, is_stopped
 from .owners import Owners, managed_owners
-from .test_owner_faults import NOW, OPTIONS, is_stopped
-from .test_owners import add, ids
+from .owners_helpers import add, ids
 from .waiting import wait_until
 
 NOT_SENT = "The insert_marked() request was not sent."

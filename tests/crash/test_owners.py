@@ -33,6 +33,7 @@ from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from tests.crash.serve_owner import after_progress
 
 from .owners import Owners, managed_owners
+from .owners_helpers import add, find_writer_pid, ids
 from .waiting import wait_until
 
 OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
@@ -43,15 +44,6 @@ NOW = datetime(2026, 6, 1, tzinfo=UTC)
 def owners(tmp_path: Path) -> Iterator[Owners]:
     with managed_owners(tmp_path / "belay") as owners:
         yield owners
-
-
-def add(store: RemoteStore, count: int = 1) -> list[int]:
-    jobs = [NewJob(kind="k") for _ in range(count)]
-    return [result.job_id for result in store.insert_jobs(jobs, now=datetime.now(UTC))]
-
-
-def ids(store: RemoteStore) -> list[int]:
-    return sorted(job.id for job in store.list_jobs(JobFilter(), limit=10**6))
 
 
 def test_only_one_racing_process_becomes_the_owner(owners: Owners) -> None:
@@ -248,18 +240,6 @@ def test_owner_is_replaced_when_its_writer_dies(owners: Owners) -> None:
         assert ids(store) == [first, second]
         assert owners.pid() != pid
     assert "is releasing the journal" in owners.log()
-
-
-def find_writer_pid(pid: int) -> int:
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            fields = path.read_text().rpartition(")")[2].split()
-            cmdline = (path.parent / "cmdline").read_bytes()
-        except OSError:
-            continue
-        if int(fields[1]) == pid and b"writer_process.py" in cmdline:
-            return int(path.parent.name)
-    raise AssertionError(f"Process {pid} has no writer process.")
 
 
 def test_new_owner_prunes_expired_jobs_on_startup(tmp_path: Path) -> None:

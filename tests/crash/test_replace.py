@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,6 @@ import pytest
 from django.core.management import CommandError
 
 from django_belay import conf
-from django_belay.contract.job import NewJob
 from django_belay.exceptions import CorruptRecord, JournalLocked
 from django_belay.management import journal_access
 from django_belay.management.journal_access import recover_journal
@@ -32,24 +31,17 @@ from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
-from tests.unit.journal.test_command import run, run_json
+from tests.unit.journal.command_helpers import run, run_json
 
+from .failpoints_helpers import read_tree
 from .power_cut import VARIANTS, Disk, Recorder
-from .test_failpoints import read_tree
+from .replace_helpers import insert, now
 from .waiting import wait_until
 
 OPTIONS = OwnerOptions(durability="write", segment_bytes=4096)
 REPLACE = ("salvage", "--replace")
 JOBS = 12
 Damage = Callable[[bytes], bytes]
-
-
-def now() -> datetime:
-    return datetime.now(UTC)
-
-
-def insert(store: Any, at: datetime | None = None) -> int:
-    return int(store.insert_jobs([NewJob(kind="k", input={"text": "x" * 600})], now=at or now())[0].job_id)
 
 
 @pytest.fixture

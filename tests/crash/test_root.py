@@ -21,8 +21,8 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, ensure_store
 from tests.prerequisites import ROOT
 
-from .test_owner_faults import NOBODY, NOW, OPTIONS, as_nobody, needs_root
-from .test_owners import add
+from .owner_faults_helpers import NOBODY, NOW, OPTIONS, as_nobody, needs_root
+from .owners_helpers import add
 from .waiting import wait_until
 
 pytestmark = needs_root

@@ -17,7 +17,7 @@ from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import managed_owners
-from .test_owners import add
+from .owners_helpers import add
 from .waiting import wait_until
 
 SYNC, WRITE = WriteSettings(durability="sync"), WriteSettings(durability="write")

@@ -15,7 +15,7 @@ from django_belay.testing.embedded import Cluster
 from soak.bouncer import Bouncer
 from tests.integration.workers import Site, eventually
 from tests.platforms.scenario import Scenario
-from tests.platforms.test_small_pool import assert_first_attempts_succeed, query
+from tests.platforms.small_pool_helpers import assert_first_attempts_succeed, query
 
 
 def test_jobs_that_fill_the_pool_finish_and_free_it(

@@ -18,6 +18,7 @@ from django_belay.testing.embedded import Cluster
 from soak.bouncer import Bouncer
 from tests.integration.workers import Site, eventually
 from tests.platforms.scenario import Scenario
+from tests.platforms.small_pool_helpers import assert_first_attempts_succeed, query
 
 QUEUES = {
     "default": 20,
@@ -41,20 +42,6 @@ def start(pgbouncer_path: str, cluster: Cluster, scenario: Scenario) -> Iterator
             return bouncer.dsn(scenario.dsn)
 
         yield start
-
-
-def query(scenario: Scenario, text: str, *params: Any) -> list[tuple[Any, ...]]:
-    with scenario.connect() as connection:
-        return connection.execute(text.encode(), params or None).fetchall()
-
-
-def assert_first_attempts_succeed(scenario: Scenario) -> None:
-    jobs = "SELECT DISTINCT state, attempt, errors FROM belay_jobs WHERE kind LIKE 'Platforms.%'"
-    eventually(
-        lambda: all(state == "succeeded" for state, _, _ in query(scenario, jobs)),
-        what=lambda: [query(scenario, jobs), *(worker.log[-3000:] for worker in scenario.workers)],
-    )
-    assert query(scenario, jobs) == [("succeeded", 1, [])]
 
 
 @pytest.mark.parametrize("pool_size", [1, 2])

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.integration.workers import stop_owner
+from tests.projects.default_journal_helpers import SQLITE
 from tests.projects.project import Project
-from tests.projects.test_default_journal import SQLITE
 
 JOBS = """
     @job

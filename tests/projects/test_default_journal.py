@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from tests.integration.workers import stop_owner
+from tests.projects.default_journal_helpers import SQLITE
 from tests.projects.project import Project
 
 JOBS = """
@@ -36,9 +37,6 @@ JOBS = """
 SETTINGS = """
     INSTALLED_APPS += ["django.contrib.contenttypes"]
     BELAY["SHUTDOWN_GRACE"] = 120
-"""
-SQLITE = """
-    DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}
 """
 DISCARD, KEEP = "belay_journal adopt --discard-jobs", "belay_journal adopt --keep-jobs"
 

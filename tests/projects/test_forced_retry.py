@@ -1,8 +1,8 @@
 """A forced retry that goes through the journal's outbox."""
 
-from tests.projects import test_outbox
+from tests.projects import outbox_helpers
 
-site, vendor = test_outbox.site, test_outbox.vendor
+site, vendor = outbox_helpers.site, outbox_helpers.vendor
 
 
 def test_forced_retry_in_a_transaction(site):

@@ -5,6 +5,8 @@ from textwrap import dedent
 
 import pytest
 
+from tests.projects.forks_helpers import TELEMETRY
+
 full = pytest.mark.full
 with_and_without_preload = pytest.mark.parametrize("options", [pytest.param((), marks=full), ("--preload",)])
 
@@ -108,42 +110,6 @@ def test_fork_with_a_stuck_job_runs_its_exit_handlers(project):
     worker.terminate()
     worker.wait(60)
     assert project.notes() == ["own", "inherited", "inherited"]  # The last is the command's.
-
-
-TELEMETRY = """
-    import sentry_sdk
-    from opentelemetry import trace
-    from opentelemetry.sdk._logs import LoggerProvider, export as logs
-    from opentelemetry.sdk.metrics import MeterProvider, export as metrics
-    from opentelemetry.sdk.trace import TracerProvider, export as spans
-    from sentry_sdk.integrations.atexit import AtexitIntegration
-
-    class Transport(sentry_sdk.transport.Transport):
-        pending = []
-
-        def capture_envelope(self, envelope):
-            self.pending.append(envelope.get_event()["message"])
-
-        def flush(self, timeout, callback=None):
-            while self.pending:
-                note(self.pending.pop())
-
-    sentry_sdk.init(transport=Transport(), default_integrations=False, integrations=[AtexitIntegration()])
-    out, NEVER = open("notes", "a"), 10**7
-    tracers, loggers = TracerProvider(), LoggerProvider()
-    tracers.add_span_processor(spans.BatchSpanProcessor(spans.ConsoleSpanExporter(out=out), None, NEVER))
-    trace.set_tracer_provider(tracers)
-    loggers.add_log_record_processor(logs.BatchLogRecordProcessor(logs.ConsoleLogRecordExporter(out), NEVER))
-    meters = MeterProvider([metrics.PeriodicExportingMetricReader(metrics.ConsoleMetricExporter(out), NEVER)])
-
-    def work(name):
-        sentry_sdk.capture_message(f"event-{name}")
-        tracers.get_tracer("shop").start_span(f"span-{name}").end()
-        loggers.get_logger("shop").emit(body=f"log-{name}")
-        meters.get_meter("shop").create_counter(f"metric-{name}").add(1)
-        if name == "b":
-            meters.shutdown()
-"""
 
 
 @with_and_without_preload

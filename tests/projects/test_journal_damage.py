@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.journal.test_command import init
-from tests.unit.journal.test_messages import CASES
+from tests.unit.journal.command_helpers import init
+from tests.unit.journal.messages_helpers import CASES
 
 
 @pytest.mark.parametrize("storage", ["journal"])

@@ -5,79 +5,21 @@ import fcntl
 import os
 import shutil
 import signal
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
 from tests import mariadb
 from tests.integration.workers import owner_pid, stop_owner
-from tests.projects.project import Project, temporary_project
+from tests.projects import outbox_helpers
+from tests.projects.outbox_helpers import JOBS
+
+site = outbox_helpers.site
+vendor = outbox_helpers.vendor
 
 all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
 immediate = pytest.mark.usefixtures("immediate_transactions")
 
-JOBS = """
-    import threading
-    from contextlib import suppress
-    from datetime import timedelta
-    from django.core.signals import request_started
-    from django_belay import Cost, Debounce, Unique, Workflow, approvals, step, workflows
-    from django_belay.exceptions import *
-    from django_belay.inspection.waiting import wait_for_index
-    from django_belay.problems import find_problems
-
-    def raises(error, function, *args):
-        try:
-            function(*args)
-        except error:
-            return
-        raise AssertionError(f"{function} did not raise {error}")
-
-    def die_after_commit():
-        commit = connection.commit
-        connection.commit = lambda: (commit(), os._exit(0))
-
-    def problems():
-        return [problem.key for problem in find_problems()]
-
-    @job
-    def say(text: str):
-        note(text)
-
-    @job(unique=True)
-    def listen(ctx, count: int):
-        note([ctx.wait_signal("go"), *(ctx.receive().payload for _ in range(count))])
-
-    @job(debounce=Debounce(0.01, key="key"))
-    def refresh(text: str):
-        note(text)
-
-    @job
-    def report(ctx):
-        ctx.step("count", lambda: {"rows": 3})
-        ctx.emit("started")
-        ctx.publish({"done": 50})
-        note(approvals.request("Send it?").approved)
-
-    @step(atomic=True, cost=Cost(tokens=7))
-    def book() -> int:
-        query("INSERT INTO bookings VALUES (1)")
-        say.enqueue("booked")
-        die_after_commit()
-        return 42
-
-    @step
-    def book_again() -> None:
-        query("INSERT INTO bookings VALUES (2)")
-        die_after_commit()
-
-    @job(backoff=[0])
-    def checkout(ctx):
-        value = book()
-        with transaction.atomic():
-            book_again()
-        return value
-"""
 RESTORE = 'query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")'
 
 
@@ -88,33 +30,8 @@ def mariadb_server(request):
 
 
 @pytest.fixture
-def vendor():
-    return "sqlite"
-
-
-@pytest.fixture
 def immediate_transactions():
     """Make ``site`` begin its SQLite transactions with the write lock."""
-
-
-@pytest.fixture
-def site(request, tmp_path, vendor):
-    with ExitStack() as stack:
-        if vendor == "postgresql":
-            server = request.getfixturevalue("postgres_server")
-            project = stack.enter_context(temporary_project(tmp_path, server, "journal"))
-        else:
-            database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
-            if "immediate_transactions" in request.fixturenames:
-                database["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
-            if vendor == "mysql":
-                database = request.getfixturevalue("mariadb_server").create_database()
-            project = Project(tmp_path, database, "journal")
-            stack.callback(project.close)
-        project.create(
-            JOBS, mariadb.INSTALL_DRIVER if vendor == "mysql" else "", LEASE_TTL=3, SWEEP_INTERVAL=0.2
-        )
-        yield project
 
 
 @contextmanager

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.integration.workers import stop_owner
+from tests.projects.admin_sites_helpers import SETTINGS
 from tests.projects.project import Project
-from tests.projects.test_admin_sites import SETTINGS
 
 URLS = """
     from django.contrib import admin

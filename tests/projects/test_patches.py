@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.projects.test_stopping import is_running
+from tests.projects.stopping_helpers import is_running
 
 PROBES = """
     import asyncio, contextvars, inspect, pickle

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from tests.behaviour.journal.test_read_budgets import WIDE, write_foreign_store
+from tests.behaviour.journal.read_budgets_helpers import WIDE, write_foreign_store
 
 
 @pytest.mark.parametrize("storage", ["journal"])

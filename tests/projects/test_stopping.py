@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from tests.projects.project import both_storages
+from tests.projects.stopping_helpers import is_running
 
 FAST = {"BACKOFF": [0.1], "SWEEP_INTERVAL": 0.2, "QUEUES": {"default": 30, "chunks": 10}}
 SLEEPING = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
@@ -42,13 +43,6 @@ def enqueue_all(how):
 
 def create(project, body, options, **belay):
     project.create(f"OPTIONS = {options!r}\n{dedent(body)}{EVERY_TYPE}", **{**FAST, **belay})
-
-
-def is_running(pid):
-    try:
-        return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def assert_retried_after_a_timeout(jobs, count):

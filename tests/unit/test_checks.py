@@ -19,6 +19,7 @@ from django_belay._api import cron_job
 from django_belay.checks import check_belay
 from django_belay.databases import with_belay_index
 from django_belay.registry import Chunk, Debounce, Registry
+from tests.unit.checks_helpers import check_settings
 
 
 @pytest.fixture
@@ -28,12 +29,6 @@ def empty_registry(monkeypatch: pytest.MonkeyPatch) -> Registry:
         monkeypatch.setattr(module, "registry", fresh)
     monkeypatch.setattr("django_belay.jobs.registry", fresh)
     return fresh
-
-
-def check_settings(**belay: Any) -> dict[str, CheckMessage]:
-    """Run the checks with the given BELAY setting and return the messages by ID."""
-    with override_settings(BELAY=belay):
-        return {str(message.id): message for message in check_belay()}
 
 
 def test_project_has_no_errors() -> None:

@@ -11,7 +11,7 @@ from django.db import ConnectionHandler
 from psycopg import IsolationLevel
 
 from django_belay.checks import _drivers
-from tests.unit.test_checks import check_settings
+from tests.unit.checks_helpers import check_settings
 
 
 @pytest.fixture

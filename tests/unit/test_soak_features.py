@@ -13,7 +13,7 @@ import pytest
 from soak.driver import features
 from soak.driver.checks import run_checks
 from soak.driver.rows import Effect, Fault, Job, LedgerEntry, Snapshot
-from tests.unit.test_soak_checks import change, duplicate, remove, remove_effects, valid_snapshot
+from tests.unit.soak_checks_helpers import change, duplicate, remove, remove_effects, valid_snapshot
 
 CHECKS = features.CHECKS
 

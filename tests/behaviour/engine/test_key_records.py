@@ -20,7 +20,7 @@ from django_belay.records.reserved import CALL_KEY
 from django_belay.records.step_history import Header
 from django_belay.steps import StepInfo
 from django_belay.storage.base import Ack
-from tests.behaviour.engine.test_storage_calls import Recorder
+from tests.behaviour.engine.storage_calls_helpers import Recorder
 
 
 @pytest.fixture(autouse=True)

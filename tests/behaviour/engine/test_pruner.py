@@ -12,7 +12,7 @@ from django_belay.engine import loop
 from django_belay.engine.supervisor import pruner
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.pruner import Pruner
-from tests.behaviour.engine.test_sweeper import close
+from tests.behaviour.engine.sweeper_helpers import close
 from tests.behaviour.supervised import DEADLINE_S, eventually
 from tests.behaviour.workbench import Workbench
 

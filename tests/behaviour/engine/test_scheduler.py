@@ -17,12 +17,13 @@ from django_belay.contract.job import NewJob
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.scheduler import FIRST_RUNS_SIGNAL, FiredSlot, Scheduler, merge_entries
-from django_belay.exceptions import Contended, InvalidCron, Unavailable
+from django_belay.exceptions import Contended, Unavailable
 from django_belay.records.reserved import CRON_SCOPE
 from django_belay.storage.base import CronRow, ForeignCronRow, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.engine.test_sweeper import StorageProxy, close
+from tests.behaviour.engine.scheduler_helpers import build, entry, make_scheduler
+from tests.behaviour.engine.sweeper_helpers import StorageProxy, close
 from tests.behaviour.workbench import Workbench
 
 MINUTE = timedelta(minutes=1)
@@ -32,21 +33,6 @@ NOON = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
 @pytest.fixture
 def clock() -> SimClock:
     return SimClock(NOON + timedelta(seconds=20))
-
-
-def entry(name: str = "tick", expression: str = "* * * * *", **fields: Any) -> CronRow:
-    return CronRow(**{"name": name, "expression": expression, "kind": "k", "input": {}, "opts": {}, **fields})
-
-
-def build(row: CronRow, now: datetime) -> NewJob:
-    if not isinstance(row.opts, dict) or row.opts.get("queue") == 1:
-        raise InvalidCron("invalid options")
-    return NewJob(kind=row.kind, input=row.input, queue=row.opts.get("queue", "default"))
-
-
-def make_scheduler(store: Storage, clock: SimClock, *entries: CronRow, interval_s: float = 20.0) -> Scheduler:
-    settings = {row.name: row for row in entries}
-    return Scheduler(storage=store, clock=clock, build=build, settings=settings, interval_s=interval_s)
 
 
 def times(fired: list[FiredSlot]) -> list[str]:

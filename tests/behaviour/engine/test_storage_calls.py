@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -23,22 +23,8 @@ from django_belay.records.reserved import SHARED_KEY
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Ack, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.engine.storage_calls_helpers import Recorder
 from tests.behaviour.workbench import Workbench
-
-
-class Recorder:
-    """A storage that lists the calls made to it."""
-
-    def __init__(self, storage: Storage, calls: list[str]) -> None:
-        self._storage, self._calls = storage, calls
-
-    def pinned_to(self, jobs: Iterable[Job]) -> Recorder:
-        return Recorder(self._storage.pinned_to(jobs), self._calls)
-
-    def __getattr__(self, name: str) -> Any:
-        if callable(attribute := getattr(self._storage, name)):
-            return lambda *args, **kwargs: self._calls.append(name) or attribute(*args, **kwargs)
-        return attribute
 
 
 @pytest.fixture

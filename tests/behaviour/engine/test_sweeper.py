@@ -22,33 +22,9 @@ from django_belay.exceptions import Contended, StatementTimeout, Unavailable
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.engine.sweeper_helpers import StorageProxy, close
 from tests.behaviour.supervised import DEADLINE_S, eventually
 from tests.behaviour.workbench import Workbench
-
-
-class StorageProxy:
-    """Wraps a backend so that its clock is the test's plus ``skew``, and the methods in ``broken`` raise."""
-
-    def __init__(self, storage: Storage, clock: SimClock) -> None:
-        self.storage = storage
-        self.clock = clock
-        self.skew = timedelta(0)
-        self.broken: set[str] = set()
-
-    def read_clock(self) -> datetime:
-        return self.clock.now() + self.skew
-
-    @contextlib.contextmanager
-    def share_sweep(self, *, now: datetime) -> Any:
-        with self.storage.share_sweep(now=now) as view:
-            proxy = StorageProxy(view, self.clock)
-            vars(proxy).update(vars(self), storage=view)
-            yield view and proxy
-
-    def __getattr__(self, name: str) -> Any:
-        if name in self.broken:
-            raise RuntimeError(f"{name} is broken")
-        return getattr(self.storage, name)
 
 
 @pytest.fixture
@@ -59,12 +35,6 @@ def storage(store: Storage, clock: SimClock) -> Any:
 @pytest.fixture
 def bench(storage: Any, clock: SimClock) -> Workbench:
     return Workbench(storage, clock)
-
-
-def close(supervisor: Supervisor) -> None:
-    """Close the resources that a supervisor leaves to process exit."""
-    for opened in (supervisor._selector, supervisor._wake_in, supervisor._wake_out):
-        opened.close()
 
 
 def expire(bench: Workbench, job_id: int) -> None:

@@ -19,8 +19,8 @@ from django_belay.engine.supervisor.waker import wake_due
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import RetryAfter
 from django_belay.storage.base import JobFilter
-from tests.behaviour.engine.test_scheduler import entry, make_scheduler
-from tests.behaviour.engine.test_sweeper import StorageProxy, close
+from tests.behaviour.engine.scheduler_helpers import entry, make_scheduler
+from tests.behaviour.engine.sweeper_helpers import StorageProxy, close
 from tests.behaviour.workbench import Workbench
 
 

@@ -16,7 +16,7 @@ from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add
 
-from .test_resent_requests import ReplaceableOwner, snapshot
+from .resent_requests_helpers import ReplaceableOwner, snapshot
 
 #: An action, the action that prepares a ready job for it, its operation and the type of its stored response.
 CASES = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 from django.core.management import call_command
@@ -16,28 +16,11 @@ from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
 from django_belay.exceptions import JobNotFound, JournalError
 from django_belay.storage.base import JobFilter, NewStep
-from django_belay.storage.journal.files.compaction import CompactionReport, compact
-from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.storage.journal.store.transfer import JournalRows
 from django_belay.testing.clock import SimClock
+from tests.behaviour.journal.compaction_helpers import HOUR, RETENTION, run_compaction
 from tests.behaviour.operations import ack_job, add, add_running, claim
-
-HOUR = timedelta(hours=1)
-RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR, "failed": HOUR, "cancelled": HOUR}
-
-
-def run_compaction(
-    store: JournalStore, clock: SimClock, throttle: Callable[[int], None] | None = None
-) -> CompactionReport:
-    return compact(
-        store.journal,
-        now_ms=floor_ms(clock.now()),
-        retention=Retention(unit="hours", amount=1),
-        pruner=store.memory,
-        throttle=throttle,
-    )
 
 
 def list_ids(store: JournalStore) -> list[int]:

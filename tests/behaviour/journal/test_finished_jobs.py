@@ -25,8 +25,8 @@ from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim
 
-from .test_compaction import HOUR, RETENTION, run_compaction
-from .test_resent_requests import snapshot
+from .compaction_helpers import HOUR, RETENTION, run_compaction
+from .resent_requests_helpers import snapshot
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ from contextlib import closing
 
 from django_belay.contract.job import NewJob
 from django_belay.storage.base import NewStep
-from tests.behaviour.journal.test_compaction import run_compaction
+from tests.behaviour.journal.compaction_helpers import run_compaction
 
 STEPS = [NewStep(name="b", value=b"1"), NewStep(name="a", value=b"\x83a\x02")]
 

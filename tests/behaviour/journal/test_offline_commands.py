@@ -16,7 +16,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running
-from tests.unit.journal.test_command import run, run_json
+from tests.unit.journal.command_helpers import run, run_json
 
 WRITE = ("--durability", "write")
 

@@ -22,9 +22,9 @@ from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
 from soak import reference_codec as codec
 from tests.behaviour.operations import ack_job, add, add_running, claim
+from tests.unit.journal.command_helpers import run, run_json
 from tests.unit.journal.fixtures import FIXTURE_DIR
-from tests.unit.journal.test_command import run, run_json
-from tests.unit.journal.test_newer_formats import DEFINITION
+from tests.unit.journal.newer_formats_helpers import DEFINITION
 
 WRITE = ("--durability", "write")
 OPTIONS = JournalOptions(durability="write", writer="inline")

@@ -10,40 +10,15 @@ from typing import Any
 import pytest
 
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
-from django_belay.contract.job import JSON, Job, Lease, NewJob
+from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Ack, JobFilter, NewStep
 from django_belay.storage.journal.rpc import codec
-from django_belay.storage.journal.rpc.dispatcher import Dispatcher, Request
-from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.journal.resent_requests_helpers import ReplaceableOwner, snapshot
 from tests.behaviour.operations import ack_job, add, add_running, claim, make_ack, make_awaiting
-
-CLIENT = "c" * 32
-
-
-class ReplaceableOwner:
-    """A journal owner that handles one client's requests and can be replaced between them."""
-
-    def __init__(self, own: Callable[[], JournalStore]) -> None:
-        self._own = own
-        self.store = own()
-        self._dispatcher = Dispatcher(self.store)
-
-    def take_over(self, leases: list[Lease]) -> None:
-        """Replace the owner and register the client's leases with the new one."""
-        self.store.close()
-        self.store = self._own()
-        self.store.adopt_leases(leases)
-        self._dispatcher = Dispatcher(self.store)
-
-    def send(self, number: int, name: str, *args: Any, is_resent: bool = False, **kwargs: Any) -> bytes:
-        """Dispatch a request and return the response frame."""
-        operation = OPERATIONS[name]
-        arguments = operation.decode_call(operation.encode_call(args, kwargs))
-        return self._dispatcher.dispatch(CLIENT, Request(number, operation, arguments, is_resent))
 
 
 @pytest.fixture
@@ -51,14 +26,6 @@ def owner(own_journal: Callable[[], JournalStore]) -> Iterator[ReplaceableOwner]
     owner = ReplaceableOwner(own_journal)
     yield owner
     owner.store.close()
-
-
-def snapshot(store: JournalStore) -> tuple[JSON, ...]:
-    """Return the store's contents, except stored responses and lease deadlines, which a new owner resets."""
-    stored = {job_id: dict(store.memory.find(job_id) or {}) for job_id in store.memory.list_ids()}
-    rows = {job_id: {**row, "lease_until": None} for job_id, row in stored.items()}
-    tables = {name: dict(store.memory.table(name)) for name in ("steps", "events", "signals", "rate")}
-    return rows, tables, store.list_queues(), store.list_crons()
 
 
 def test_job_continues_before_its_worker_has_reached_the_new_owner(

@@ -17,7 +17,7 @@ from django_belay.storage.base import Applied, JobFilter
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.journal.test_compaction import run_compaction
+from tests.behaviour.journal.compaction_helpers import run_compaction
 from tests.behaviour.operations import ack_job, add, add_running, claim
 
 OwnJournal = Callable[[], JournalStore]

@@ -16,15 +16,15 @@ from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
-from tests.behaviour.postgres.test_claim_plan import (
+from tests.behaviour.postgres.claim_plan_helpers import (
     MAX_ROWS,
     NOW,
     explain,
     explain_generic,
     list_planned_statements,
 )
-from tests.behaviour.postgres.test_snapshot_plans import EARLIER, NEW, PARTITION, make_params
-from tests.behaviour.postgres.test_sweep_plans import JOBS, SIGNALS
+from tests.behaviour.postgres.snapshot_plans_helpers import EARLIER, NEW, PARTITION, make_params
+from tests.behaviour.postgres.sweep_plans_helpers import JOBS, SIGNALS
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
 from tests.behaviour.backends import comparison_factory
 from tests.behaviour.histories import make_state_machine
-from tests.behaviour.storage.test_backend_equivalence import SETTINGS
+from tests.behaviour.storage.backend_equivalence_helpers import SETTINGS
 
 
 def create_reordered_tables(connection: psycopg.Connection) -> None:

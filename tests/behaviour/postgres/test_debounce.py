@@ -7,15 +7,9 @@ import pytest
 
 from django_belay.contract.job import NewJob
 from django_belay.records.debounce import current_key, make_call
-from tests.behaviour.postgres.test_bookmarks import Worker
+from tests.behaviour.postgres import debounce_helpers
 
-
-@pytest.fixture
-def worker(request, behaviour_params, clock, empty_tables):
-    """An application's connection prepares no statements, and PostgreSQL may scan the table for it."""
-    worker = Worker(behaviour_params, clock, prepare=getattr(request, "param", "worker") == "worker")
-    yield worker
-    worker.store.close()
+worker = debounce_helpers.worker
 
 
 def call(worker, value, *, merge=True):

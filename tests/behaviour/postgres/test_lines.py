@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 from tests.behaviour.operations import add_serial, get_states
-from tests.behaviour.postgres.test_bookmarks import QUEUE, old_transaction  # noqa: F401 - a fixture
-from tests.behaviour.postgres.test_debounce import worker  # noqa: F401 - a fixture
+from tests.behaviour.postgres.bookmarks_helpers import QUEUE, old_transaction  # noqa: F401 - a fixture
+from tests.behaviour.postgres.debounce_helpers import worker  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the parameters name those fixtures
 

@@ -15,10 +15,10 @@ from django_belay.records.messages import Inbox
 from django_belay.records.reserved import MESSAGE_SIGNAL, SERIAL_KEY, SWEEP_SCOPE
 from django_belay.storage.base import NewStep
 from django_belay.storage.postgres import lines, sweeps
-from tests.behaviour.engine.test_sweeper import StorageProxy
+from tests.behaviour.engine.sweeper_helpers import StorageProxy
 from tests.behaviour.operations import ack_job, add, add_running, add_serial, make_awaiting
-from tests.behaviour.storage.test_cleanup_jobs import add_parked, cancel
-from tests.behaviour.storage.test_messages import continue_job
+from tests.behaviour.storage.cleanup_jobs_helpers import add_parked, cancel
+from tests.behaviour.storage.messages_helpers import continue_job
 from tests.behaviour.workbench import Workbench
 
 #: How many jobs of each kind wait without needing a repair.

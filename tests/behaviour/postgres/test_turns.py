@@ -15,13 +15,13 @@ from django_belay.contract.admission import Limits
 from django_belay.storage.postgres import bookmark
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.pipeline import PipelinedTransaction
-from tests.behaviour.postgres import test_bookmarks
-from tests.behaviour.postgres.test_bookmarks import PARTITION, QUEUE, Worker
+from tests.behaviour.postgres import bookmarks_helpers
+from tests.behaviour.postgres.bookmarks_helpers import PARTITION, QUEUE, Worker
 
 pytestmark = pytest.mark.slow
 
-worker, key_index = test_bookmarks.worker, test_bookmarks.key_index
-old_transaction = test_bookmarks.old_transaction
+worker, key_index = bookmarks_helpers.worker, bookmarks_helpers.key_index
+old_transaction = bookmarks_helpers.old_transaction
 FAIR = Limits(partition=PARTITION, fair=True)
 
 

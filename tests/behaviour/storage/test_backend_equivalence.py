@@ -6,21 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
 from tests.behaviour.backends import ComparisonFactory, comparison_factory
 from tests.behaviour.histories import make_state_machine
-
-SETTINGS = settings(
-    max_examples=32,
-    stateful_step_count=25,
-    database=None,
-    report_multiple_bugs=False,
-    suppress_health_check=list(HealthCheck),
-)
+from tests.behaviour.storage.backend_equivalence_helpers import SETTINGS
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import psycopg
@@ -12,17 +12,12 @@ import pytest
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import Job, NewJob
 from django_belay.exceptions import Contended
-from django_belay.storage.base import Claimed, ClaimRound, Demand, JobFilter, NewStep, Storage
+from django_belay.storage.base import Claimed, Demand, JobFilter, NewStep, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import claim_under_limits, claim_unlimited
-
-TTL = timedelta(seconds=30)
-
-
-def make_round(now: datetime, name: str = "node:1:1") -> ClaimRound:
-    return ClaimRound(leased_by=name, lease_until=now + TTL)
+from tests.behaviour.operations import claim_unlimited
+from tests.behaviour.storage.claim_helpers import TTL, claim_limited, make_round
 
 
 def claim(
@@ -37,25 +32,6 @@ def claim(
         make_round(clock.now(), name),
         demands=[Demand(queue=queue, take=take) for queue, take in demands],
         limited=limited,
-        now=clock.now(),
-    )
-
-
-def claim_limited(
-    store: Storage,
-    clock: SimClock,
-    limits: Limits,
-    *,
-    take: int = 100,
-    local_limit: int = 10,
-    queue: str = "q",
-) -> list[Job]:
-    return claim_under_limits(
-        store,
-        make_round(clock.now()),
-        demand=Demand(queue=queue, take=take),
-        limits=limits,
-        local_limit=local_limit,
         now=clock.now(),
     )
 

@@ -4,24 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.actions import Retry
 from django_belay.engine.supervisor import cleanups
 from django_belay.engine.supervisor.cleanups import CleanupScanner
-from django_belay.records.cleanup import NEEDED, Cancellation
-from django_belay.storage.base import JobFilter, NewStep
-from tests.behaviour.operations import ack_job, add_running, make_awaiting
-
-
-def add_parked(store, clock, *, has_cleanup=True, **fields):
-    [job] = add_running(store, clock, queue="parked", **fields)
-    if has_cleanup:
-        store.put_step(job.id, NewStep(name=NEEDED, value=b"true", usd_micros=3), now=clock.now())
-    ack_job(store, clock, job, make_awaiting(job, "go"))
-    return job.id
-
-
-def cancel(store, clock, *ids, ago=0):
-    store.control(Cancel(reason="enough"), ids, now=clock.now() - timedelta(seconds=ago))
+from django_belay.records.cleanup import Cancellation
+from django_belay.storage.base import JobFilter
+from tests.behaviour.storage.cleanup_jobs_helpers import add_parked, cancel
 
 
 def list_keys(store):

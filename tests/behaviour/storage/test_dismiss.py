@@ -15,7 +15,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.storage.base import Storage
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.journal.test_compaction import run_compaction
+from tests.behaviour.journal.compaction_helpers import run_compaction
 from tests.behaviour.operations import ack_job, add, add_running, claim_one
 
 ERROR = {"error": "boom", "attempt": 1}

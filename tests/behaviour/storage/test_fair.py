@@ -17,7 +17,7 @@ from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.store import PostgresStore
 from tests.behaviour.operations import ack_job, make_awaiting
-from tests.behaviour.storage.test_claim import claim_limited
+from tests.behaviour.storage.claim_helpers import claim_limited
 
 PARTITION = Partition(column="input", key="tenant")
 FAIR = Limits(partition=PARTITION, fair=True)

@@ -13,14 +13,15 @@ import pytest
 
 from django_belay.contract.actions import Cancel, Erase
 from django_belay.contract.job import Job, Lease, NewJob
-from django_belay.contract.outcome import Awaiting, Continued, Failed
-from django_belay.records.messages import CONTINUED, Inbox
-from django_belay.records.reserved import FIRST_KEY, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
+from django_belay.contract.outcome import Awaiting, Failed
+from django_belay.records.messages import Inbox
+from django_belay.records.reserved import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base import Applied, NewStep, Stale, Storage
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_job, add_running, claim, claim_one, make_ack
+from tests.behaviour.operations import ack_job, add_running, claim, claim_one
+from tests.behaviour.storage.messages_helpers import continue_job
 from tests.integration.workers import eventually
 
 KEY: dict[str, Any] = {"unique_key": "chat", "unique_mode": "incomplete"}
@@ -48,14 +49,6 @@ def unread(store: Storage) -> list[Any]:
 def park(store: Storage, clock: SimClock, job: Job) -> Any:
     scope = Inbox.of(job).scope
     return ack_job(store, clock, job, Awaiting(scope=scope, name=MESSAGE_SIGNAL, read_scopes=(scope,)))
-
-
-def continue_job(store: Storage, clock: SimClock, job: Job) -> Any:
-    inbox = Inbox.of(job)
-    new = NewJob(
-        kind="k", meta={FIRST_KEY: inbox.first_id}, unique_key=inbox.address, unique_mode="incomplete"
-    )
-    return store.ack(make_ack(job, Continued(CONTINUED), new), now=clock.now())
 
 
 def test_messages_keep_their_order_when_the_clock_goes_back(store: Storage, clock: SimClock) -> None:

@@ -12,7 +12,7 @@ from django_belay import current_step, get_job
 from django_belay.testing import drain, override_belay
 from tests.advice import manage, read_advice
 from tests.integration.api import programs
-from tests.integration.api.test_everyday_programs import PROGRAMS, http_error, service
+from tests.integration.api.everyday_programs import PROGRAMS, http_error, service
 
 clock = programs.clock
 #: The requests that undo others.

@@ -7,41 +7,15 @@ from asgiref.sync import async_to_sync
 from django.core.management import call_command
 
 from django_belay import bulk, client, step
-from django_belay.engine.durable.calls import matching
 from django_belay.exceptions import InvalidInput
 from django_belay.models import Job
-from django_belay.testing import override_belay
-from tests.integration.api import programs
+from tests.integration.api import forced_retry_helpers, programs
+from tests.integration.api.forced_retry_helpers import deliver, with_several_calls
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, later, start
 
+fail = forced_retry_helpers.fail
+
 clock = programs.clock
-# An earlier release's marker identifies only the handler's last call.
-with_several_calls = pytest.mark.parametrize("fail", ["current"], indirect=True)
-
-
-@pytest.fixture(params=["current", "released"])
-def fail(request):
-    """Return a function that runs a job until it fails. An earlier release's marker has no value."""
-
-    def run(function):
-        with pytest.MonkeyPatch.context() as patch:
-            if request.param == "released":
-                patch.setattr(matching, "asdict", lambda handled: None)
-            handle = start(function)
-            assert finish(handle) == "failed"
-        return handle
-
-    with override_belay(STRICT_REPLAY=True):
-        yield run
-
-
-def deliver(work=fail_once, handler=lambda: do("error")):
-    do("prepare")
-    try:
-        work()
-    except Exception:
-        handler()
-        raise
 
 
 def test_messages_name_the_step_and_the_cures(fail):

@@ -7,11 +7,11 @@ import pytest
 
 from django_belay import step
 from django_belay.testing import override_belay
-from tests.integration.api import programs, test_forced_retry
+from tests.integration.api import forced_retry_helpers, programs
+from tests.integration.api.forced_retry_helpers import deliver, with_several_calls
 from tests.integration.api.programs import ado, do, done, fail_once, finish, last_error, start
-from tests.integration.api.test_forced_retry import deliver, with_several_calls
 
-clock, fail = programs.clock, test_forced_retry.fail
+clock, fail = programs.clock, forced_retry_helpers.fail
 
 
 @pytest.mark.parametrize("where", ["job", "step", "named step"])

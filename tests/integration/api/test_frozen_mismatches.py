@@ -17,64 +17,20 @@ from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, SpawnC
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.testing import drain, override_belay
-from tests.integration.api import programs
+from tests.integration.api import frozen_mismatches_helpers, programs
+from tests.integration.api.frozen_mismatches_helpers import (
+    break_job,
+    buy,
+    changed,
+    charge,
+    refund,
+    run_all,
+    screen,
+)
 from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, fail_once, later, start
 
 clock = programs.clock
-
-
-@pytest.fixture(autouse=True)
-def freeze_mismatches(clock):
-    with override_belay(STRICT_REPLAY="freeze"):
-        yield
-
-
-@step
-def refund():
-    done.append("refund")
-
-
-@step(undo=refund)
-def charge():
-    done.append("charge")
-
-
-@step
-def screen():
-    done.append("screen")
-
-
-def buy(ctx):
-    charge()
-    ctx.wait_signal("go")
-    do("ship")
-
-
-def changed(ctx):
-    screen()
-    buy(ctx)
-
-
-def run_all():
-    """Run all jobs, as workers would, and return the errors that froze them."""
-    errors = []
-    for _ in range(20):
-        try:
-            drain(with_scheduled=True)
-        except Exception as error:
-            errors.append(error)
-        else:
-            return errors
-    raise AssertionError(errors)
-
-
-def break_job(old=buy, new=changed, **options):
-    """Start a job, deploy other code, and return the job once it has had all its attempts."""
-    handle = start(old, **options)
-    deploy(new, **options)
-    handle.signal("go")
-    run_all()
-    return handle.refresh()
+freeze_mismatches = frozen_mismatches_helpers.freeze_mismatches
 
 
 def belay_jobs(*arguments):

@@ -15,10 +15,10 @@ from django.forms import modelform_factory
 from django.test.utils import isolate_apps
 
 from django_belay import current_async_context, step
-from django_belay.db import storage_for_client
 from django_belay.engine.durable.calls import step_call
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
+from tests.integration.api.new_instances_helpers import read_history
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
 from tests.project_kind import User
 
@@ -92,10 +92,6 @@ def save(*instances, **fields):
         for name, value in fields.items():
             setattr(instance, name, value)
         instance.save()
-
-
-def read_history(handle):
-    return b"".join(record.value for record in storage_for_client().storage.get_steps(handle.id))
 
 
 def method_of_a_child_model():

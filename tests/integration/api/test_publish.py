@@ -12,7 +12,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.streams import pages
 from django_belay.testing import drain, override_belay, simulated_time
 from tests.admin.helpers import user_with
-from tests.integration.contrib.test_sse import parse, stream
+from tests.integration.contrib.sse_helpers import parse, stream
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
 

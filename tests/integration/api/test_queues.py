@@ -12,24 +12,13 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_belay import queues
-from django_belay.contract import queue_opts
 from django_belay.exceptions import InvalidQueue
 from django_belay.models import Queue
 from django_belay.testing import override_belay
+from tests.integration.api.queues_helpers import command, effective
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
-
-
-def command(*args: Any) -> str:
-    """Run ``belay_queue`` and return its output."""
-    out = StringIO()
-    call_command("belay_queue", *map(str, args), stdout=out)
-    return out.getvalue()
-
-
-def effective(name: str) -> dict[str, Any]:
-    return queue_opts.to_json(queues.get(name).effective)
 
 
 def test_put_stores_options_in_contract_format() -> None:

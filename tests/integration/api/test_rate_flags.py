@@ -16,7 +16,7 @@ from django_belay.exceptions import InvalidQueue
 from django_belay.models import Queue
 from django_belay.testing import drain, override_belay, simulated_time
 from tests.app import jobs
-from tests.integration.api.test_queues import command, effective
+from tests.integration.api.queues_helpers import command, effective
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db

@@ -26,8 +26,8 @@ from django_belay.exceptions import LeaseLost
 from django_belay.records.instance_fields import InstanceFields
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
+from tests.integration.api.new_instances_helpers import read_history
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
-from tests.integration.api.test_new_instances import read_history
 
 clock = programs.clock
 pytestmark = pytest.mark.slow

@@ -65,6 +65,7 @@ from django_belay.testing import (
 )
 from tests.app import jobs, tasks
 from tests.integration import manual_worker
+from tests.integration.api.tasks_backend_helpers import BACKEND, takes_extras
 from tests.integration.lookups import is_close_to
 from tests.project_kind import project_time
 
@@ -75,10 +76,6 @@ else:
     from django_tasks import task
     from django_tasks.exceptions import TaskResultMismatch
 
-BACKEND = "django_belay.tasks_backend.BelayBackend"
-takes_extras = pytest.mark.skipif(
-    (6, 0) <= django.VERSION < (6, 1), reason="@task does not accept extra options in Django 6.0"
-)
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
 

@@ -17,7 +17,12 @@ from django_belay.checks import check_belay
 from django_belay.registry import registry
 from django_belay.tasks_backend import BelayBackend, _run
 from django_belay.testing import drain
-from tests.integration.api.test_tasks_backend import BACKEND, takes_extras, task
+from tests.integration.api.tasks_backend_helpers import BACKEND, takes_extras
+
+if django.VERSION >= (6, 0):
+    from django.tasks import task
+else:
+    from django_tasks import task
 
 pytestmark = pytest.mark.django_db
 

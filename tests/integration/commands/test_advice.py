@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_belay import Budget, Cost, approvals, client, conf, job, step
+from django_belay import Budget, Cost, approvals, client, conf, step
 from django_belay.contract.outcome import Failed
 from django_belay.engine.liveness import hash_kind
 from django_belay.explanation.facts import JobFacts
@@ -19,42 +19,13 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import cleanup_jobs, deploy, do, done, fail_once, finish, later
-from tests.integration.commands.test_jobs import command
-from tests.integration.commands.test_show import list_commands, show
+from tests.integration.commands.advice_helpers import child, follow, order, rent, start
+from tests.integration.commands.jobs_helpers import command
+from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock
 pytestmark = pytest.mark.full
-
-
-def start(function, **options):
-    return programs.start(function, **{"max_attempts": 1, **options})
-
-
-def follow(job_id, choice=0):
-    """Run a printed command, and return the state of the job that it retried or created."""
-    words = list_commands(show(job_id))[choice]
-    result = json.loads(command(*words, "--format", "json"))
-    drain(with_scheduled=True)
-    return client.get(result.get("id", job_id)).state
-
-
-@step
-def release(what: str) -> None:
-    if what == "stuck":
-        fail_once(what)
-    done.append(f"release {what}")
-
-
-@step(undo=release)
-def rent(what: str) -> None:
-    done.append(what)
-
-
-def order(ctx):
-    ctx.on_abort(do, "mark")
-    do("charge")
-    do("ship", flaky=True)
 
 
 @pytest.mark.parametrize(("choice", "rest"), [(0, ["ship"]), (1, ["charge", "ship"])])
@@ -151,13 +122,6 @@ def test_page_offers_the_retries_that_are_accepted(send, is_compensated):
     offered = [has_effect(facts, name) for name in ("retry", "retry_force", "retry_compensated")]
     accepted = [handle.retry(force=n > 0, after_compensations=n > 1).done for n in range(3)]
     assert offered == accepted
-
-
-@job(kind="advice.child", max_attempts=1)
-def child(ctx, name: str, depth: int = 0):
-    if name == "undone":
-        ctx.on_abort(do, "undo")
-    return ctx.call(child, name, depth - 1) if depth else do(name, flaky=True)
 
 
 @pytest.mark.parametrize("is_compensated", [False, True])

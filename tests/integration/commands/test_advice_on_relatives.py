@@ -11,9 +11,9 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, done, finish, later
-from tests.integration.commands.test_advice import child, follow, rent, start
-from tests.integration.commands.test_jobs import command
-from tests.integration.commands.test_show import list_commands, show
+from tests.integration.commands.advice_helpers import child, follow, rent, start
+from tests.integration.commands.jobs_helpers import command
+from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock

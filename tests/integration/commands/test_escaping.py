@@ -17,7 +17,7 @@ from django.db import connections
 from django_belay.db import storage_for_client
 from django_belay.testing import drain
 from tests.integration.poison import LONG_AGO, execute, insert_job
-from tests.integration.storage.test_poison_rows import sweeper
+from tests.integration.storage.poison_rows_helpers import sweeper
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 

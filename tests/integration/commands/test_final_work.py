@@ -10,24 +10,13 @@ from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, done, finish
-from tests.integration.commands.test_advice import follow, rent, start
-from tests.integration.commands.test_jobs import as_json
-from tests.integration.commands.test_show import list_commands, show
+from tests.integration.commands.advice_helpers import follow, rent, start
+from tests.integration.commands.final_work_helpers import after_handler, after_on_abort, pay, stay
+from tests.integration.commands.jobs_helpers import as_json
+from tests.integration.commands.show_helpers import list_commands, show
 
 clock = programs.clock
 REPEATED = "would repeat work whose undo was withdrawn: step rent#"
-
-
-def pay(ctx):
-    rent("charge")
-    ctx.withdraw_undo(rent, "charge")
-
-
-def stay(ctx):
-    rent("hold")
-    pay(ctx)
-    do("receipt")
-    do("payout", flaky=True)
 
 
 def list_actions(handle):
@@ -60,21 +49,6 @@ def test_cancelled_job_continues_where_it_stopped():
     handle.cancel()
     drain()
     assert (follow(handle.id), done) == ("succeeded", ["hold", "charge", "release hold", "payout"])
-
-
-def after_on_abort(ctx):
-    ctx.on_abort(do, "mark")
-    pay(ctx)
-    do("payout", flaky=True)
-
-
-def after_handler(ctx):
-    pay(ctx)
-    try:
-        do("payout", flaky=True)
-    except ConnectionError:
-        do("mark")
-        raise
 
 
 def with_withdrawn_on_abort(ctx):

@@ -7,10 +7,10 @@ from django_belay.failures import count_retrying
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.testing import drain
-from tests.integration.api import test_frozen_mismatches as mismatches
+from tests.integration.api import frozen_mismatches_helpers as mismatches
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, later, start
-from tests.integration.commands.test_jobs import as_json, command
+from tests.integration.commands.jobs_helpers import as_json, command
 
 clock, freeze_mismatches = mismatches.clock, mismatches.freeze_mismatches
 

@@ -17,22 +17,11 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NodeRow
 from tests.app import jobs
+from tests.integration.commands.jobs_helpers import as_json, command, run_with_closed_pipe
 from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db
-
-
-def command(name: str, *args: Any) -> str:
-    """Run a command and return its output."""
-    out = StringIO()
-    call_command(name, *map(str, args), stdout=out)
-    return out.getvalue()
-
-
-def as_json(name: str, *args: Any) -> Any:
-    """Run a command with ``--format json`` and return the parsed output."""
-    return json.loads(command(name, *args, "--format", "json"))
 
 
 def test_list_includes_all_columns_and_cursor() -> None:
@@ -296,12 +285,3 @@ def test_action_completes_despite_broken_pipe() -> None:
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(3)]).ids
     run_with_closed_pipe(f"belay_jobs cancel {' '.join(map(str, ids))}")
     assert {job.state for job in client.list_jobs()} == {"cancelled"}
-
-
-def run_with_closed_pipe(line: str) -> None:
-    """Run a command that writes to a closed pipe, and assert that it exits with the SIGPIPE status."""
-    reader, writer = os.pipe()
-    os.close(reader)
-    with open(writer, "w", buffering=1) as out, pytest.raises(SystemExit) as caught:
-        call_command(*line.split(), stdout=out)
-    assert caught.value.code == 141

@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import connections
 from django.test.utils import CaptureQueriesContext
 
-from django_belay import client, conf, current_step, job, step
+from django_belay import client, conf, step
 from django_belay.explanation.old_keys import find_old_calls
 from django_belay.failures import stored_jobs
 from django_belay.inspection.waiting import wait_for_index
@@ -18,19 +18,11 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, done
-from tests.integration.commands.test_advice import start
-from tests.integration.commands.test_show import show
+from tests.integration.commands.advice_helpers import start
+from tests.integration.commands.old_keys_helpers import LATE, WARNING, charge, payment
+from tests.integration.commands.show_helpers import show
 
 clock = programs.clock
-WARNING = "Check with the service first"
-LATE = timedelta(hours=25)
-
-
-@step
-def charge(is_answered: bool = False):
-    done.append(current_step().idempotency_key)
-    if not is_answered:
-        raise TimeoutError
 
 
 @step
@@ -41,11 +33,6 @@ def refund():
 @step(undo=refund, no_effect_on=LookupError)
 def book(error: str):
     raise {"timeout": TimeoutError, "sold out": LookupError}[error]
-
-
-@job(kind="keys.payment", max_attempts=1)
-def payment():
-    charge()
 
 
 def run(*arguments):

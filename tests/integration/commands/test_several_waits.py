@@ -14,8 +14,8 @@ from django_belay import client
 from django_belay.contract.job import Job
 from tests.app import jobs
 from tests.behaviour.operations import make_awaiting
-from tests.integration.commands.test_jobs import as_json
-from tests.integration.commands.test_transfer import empty_tables, transfer, use_journal  # noqa: F401
+from tests.integration.commands.jobs_helpers import as_json
+from tests.integration.commands.transfer_helpers import empty_tables, transfer, use_journal  # noqa: F401
 from tests.integration.manual_worker import ack, claim
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 
 import pytest
 from django.test import override_settings
@@ -11,8 +10,9 @@ from django.utils import translation
 
 from django_belay import Budget, Cost, approvals, client, job, step
 from django_belay.testing import drain
-from tests.integration.commands.test_jobs import command
-from tests.integration.storage.test_db import ReplicaRouter
+from tests.integration.commands.jobs_helpers import command
+from tests.integration.commands.show_helpers import list_commands, show
+from tests.integration.storage.db_helpers import ReplicaRouter
 
 pytestmark = pytest.mark.django_db
 
@@ -59,14 +59,6 @@ def start(case: str, **options) -> int:
     job_id: int = program.using(**options).enqueue(case).id
     drain()
     return job_id
-
-
-def show(job_id: int) -> str:
-    return command("belay_jobs", "show", job_id)
-
-
-def list_commands(text: str) -> list[list[str]]:
-    return [shlex.split(line) for line in re.findall(r"^  python manage\.py (.*)", text, re.M)]
 
 
 def test_failed_job_is_explained_before_its_data():

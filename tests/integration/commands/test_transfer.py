@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from io import StringIO
 from pathlib import Path
@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
-from django.test import override_settings
 
 from django_belay import Workflow, client, queues, schedules
 from django_belay.contract.job import Lease
@@ -26,24 +25,14 @@ from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
 from django_belay.storage.transfer import TABLES, TIMESTAMP_COLUMNS
 from tests.app import jobs
+from tests.integration.commands import transfer_helpers
+from tests.integration.commands.transfer_helpers import empty_tables, transfer
 from tests.integration.manual_worker import ack, claim, park, run
 from tests.integration.poison import insert_job
 
+use_journal = transfer_helpers.use_journal
+
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
-
-
-@pytest.fixture
-def use_journal(tmp_path: Path, settings: Any) -> Callable[[], Any]:
-    """Return a context manager that switches the storage backend to a journal without an owner."""
-    options = {"directory": str(tmp_path / "belay"), "durability": "write", "validated_filesystem": True}
-
-    @contextmanager
-    def switched() -> Iterator[None]:
-        storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
-        with override_settings(BELAY={**settings.BELAY, "STORAGE": storage}):
-            yield
-
-    return switched
 
 
 def populate() -> None:
@@ -78,13 +67,6 @@ def populate() -> None:
     storage.debit_rate("queue:mail", amount=3, period_s=60, now=now)
 
 
-def transfer(*arguments: str) -> dict[str, Any]:
-    out = StringIO()
-    call_command("belay_journal", *arguments, "--format", "json", stdout=out)
-    counts: dict[str, Any] = json.loads(out.getvalue())
-    return counts
-
-
 def read_rows(path: Path) -> dict[str, list[dict[str, Any]]]:
     rows: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
     for line in map(json.loads, path.read_bytes().splitlines()):
@@ -107,14 +89,6 @@ def _milliseconds(text: str | None, name: str) -> str | None:
     up = timedelta(microseconds=999) if name in ("ready_at", "lease_until") else timedelta()
     at += up
     return at.replace(microsecond=at.microsecond // 1000 * 1000).isoformat()
-
-
-def empty_tables() -> None:
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "TRUNCATE belay_jobs, belay_steps, belay_events, belay_signals, belay_rate, belay_queues, belay_crons,"
-            " belay_x_queues, belay_x_queue_pauses, belay_x_cron_slots, belay_x_crons"
-        )
 
 
 def test_round_trip_keeps_a_schedule_external(

@@ -21,7 +21,7 @@ from django_belay.management import arguments
 from django_belay.management.commands import belay_worker
 from django_belay.storage.base import NodeRow
 from tests.app import jobs
-from tests.integration.commands.test_jobs import run_with_closed_pipe
+from tests.integration.commands.jobs_helpers import run_with_closed_pipe
 from tests.integration.manual_worker import run, storage
 
 pytestmark = pytest.mark.django_db

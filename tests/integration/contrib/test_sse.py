@@ -13,7 +13,7 @@ from django.contrib.auth.models import AnonymousUser, Permission, User
 from django.core.exceptions import PermissionDenied
 from django.core.signals import request_finished
 from django.db import connection
-from django.http import Http404, HttpResponse, StreamingHttpResponse
+from django.http import Http404, HttpResponse
 from django.middleware.gzip import GZipMiddleware
 from django.test import AsyncClient, AsyncRequestFactory, Client, RequestFactory, override_settings
 from django.urls import path
@@ -30,6 +30,7 @@ from django_belay.models import Job
 from django_belay.testing import drain
 from tests.app import jobs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
+from tests.integration.contrib.sse_helpers import parse, stream
 from tests.integration.manual_worker import run, storage
 
 pytestmark = pytest.mark.django_db
@@ -54,18 +55,6 @@ def finished_job(*payloads: Any) -> JobHandle:
     return job
 
 
-def stream(
-    job: JobHandle | int, *, headers: dict[str, str] | None = None, query: str = "", **options: Any
-) -> bytes:
-    """Return the response body that an authorized client receives under WSGI."""
-    request = RequestFactory().get(f"/events/{query}", headers=headers)
-    job_id = job if isinstance(job, int) else job.id
-    response = event_stream(request, job_id, **{"permission": lambda *_: True, **options})
-    assert isinstance(response, StreamingHttpResponse)
-    assert not response.is_async
-    return b"".join(response.streaming_content)  # type: ignore[arg-type]
-
-
 def open_live(job: JobHandle, **options: Any) -> Any:
     """Return the response that an authorized client receives under ASGI."""
     return event_stream(AsyncRequestFactory().get("/"), job.id, permission=lambda *_: True, **options)
@@ -87,21 +76,6 @@ class Browser:
         for frame in frames:
             self.last_id = frame.get("id", self.last_id)
         return [json.loads(frame["data"]) for frame in frames if "data" in frame]
-
-
-def parse(data: bytes) -> list[dict[str, str]]:
-    """Parse an event stream as a browser does, treating CR, LF and CRLF as line endings."""
-    text = data.decode().replace("\r\n", "\n").replace("\r", "\n")
-    frames = []
-    for block in text.split("\n\n"):
-        fields: dict[str, str] = {}
-        for line in block.split("\n"):
-            name, _, value = line.partition(":")
-            if name:
-                fields[name] = (fields[name] + "\n" if name in fields else "") + value.removeprefix(" ")
-        if fields:
-            frames.append(fields)
-    return frames
 
 
 def test_numbered_events_are_followed_by_end_event() -> None:

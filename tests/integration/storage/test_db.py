@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from django.db import connection
@@ -16,6 +15,7 @@ from django_belay.db import postgres
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from tests.app import jobs
 from tests.integration.manual_worker import park, run
+from tests.integration.storage.db_helpers import ReplicaRouter
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
@@ -74,13 +74,6 @@ def test_enqueue_binds_choices_and_negative_numbers(settings, prepare: bool) -> 
     queue = TextChoices("Queue", {"FIRST": "mail"}).FIRST
     row = jobs.echo.using(queue=queue, priority=-(2**31), partition_key=queue).enqueue(1).job
     assert (row.queue, row.priority, row.partition_key) == ("mail", -(2**31), "mail")
-
-
-class ReplicaRouter:
-    """A router that sends reads to a database that does not exist."""
-
-    def db_for_read(self, model: type[Any], **hints: Any) -> str:
-        return "replica"
 
 
 def test_client_ignores_replica_routers() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from io import StringIO
-from typing import Any
 
 import pytest
 from django.core.management import call_command
@@ -16,6 +15,7 @@ from django_belay.contract.envelope import Opaque
 from django_belay.contract.outcome import Succeeded
 from django_belay.models import Cron, Job, Queue
 from tests.integration.manual_worker import ack, claim, storage
+from tests.integration.storage.foreign_rows_helpers import add_step, insert
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
@@ -32,29 +32,6 @@ MAP = (
 LIST = b"\x83l\x00\x00\x00\x02a\x01b\xff\xff\xff\xfe" + b"j"  # [1, -2]
 PID = b"\x83Xw\x0dnonode@nohost" + b"\x00\x00\x00\x58" + b"\x00" * 8  # a pid, which JSON cannot represent
 BROKEN = b"\x83t\xff\xff\xff\xff"
-
-
-def insert(**columns: Any) -> int:
-    """Insert a job of an Elixir kind, and return its ID."""
-    values = {
-        "kind": "MyApp.Mailer", "queue": "default", "state": "ready", "input": '{"to": "x"}',
-        "inserted_at": timezone.now(), **columns,
-    }  # fmt: skip
-    names = ", ".join(values)
-    with connection.cursor() as cursor:
-        cursor.execute(
-            f"INSERT INTO belay_jobs ({names}) VALUES ({', '.join(['%s'] * len(values))}) RETURNING id",
-            list(values.values()),
-        )
-        return int(cursor.fetchone()[0])
-
-
-def add_step(job_id: int, seq: int, name: str, value: bytes | None) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO belay_steps (job_id, seq, name, value, inserted_at) VALUES (%s, %s, %s, %s, %s)",
-            [job_id, seq, name, value, timezone.now()],
-        )
 
 
 @pytest.fixture

@@ -22,22 +22,19 @@ from django.test import Client, RequestFactory
 from django.urls import reverse
 from django.utils import timezone
 
-from django_belay import batches, client, conf, queues, schedules, workflows
+from django_belay import batches, client, queues, schedules, workflows
 from django_belay.contract.envelope import Opaque
 from django_belay.contrib.health import health
 from django_belay.contrib.prometheus import metrics
 from django_belay.db import storage_for_client
-from django_belay.engine.clock import SystemClock
-from django_belay.engine.services import Services
-from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import BelayError, StorageError
 from django_belay.models import Cron, Event, Job, Queue, RateWindow, Signal, Step
-from django_belay.registry import registry
 from django_belay.testing import drain
 from django_belay.testing.clock import SimClock
 from tests.admin.helpers import act, confirm
 from tests.app import jobs
 from tests.integration.poison import LONG_AGO, POISONS, execute, insert_job, insert_job_with_step
+from tests.integration.storage.poison_rows_helpers import sweeper
 from tests.integration.workers import StartWorker, eventually
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
@@ -89,17 +86,6 @@ def plant_work_for_every_sweep() -> dict[int, str]:
     insert_job(state="succeeded", workflow_id="zzz", wf_name="a", finished_at=timezone.now())
     held = insert_job(state="held", workflow_id="zzz", wf_name="b", wf_deps=["a"])
     return {expired: "ready", parent: "ready", parked: "ready", held: "ready"}
-
-
-def sweeper() -> Sweeper:
-    return Sweeper(
-        Services(
-            storage=storage_for_client().storage,
-            clock=SystemClock(),
-            registry=registry,
-            options=conf.worker_options(),
-        )
-    )
 
 
 @pytest.mark.slow

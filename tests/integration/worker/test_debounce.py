@@ -3,8 +3,7 @@
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
-from threading import Event, Lock
+from threading import Event
 
 import pytest
 from django.contrib.auth.models import Group
@@ -15,13 +14,12 @@ from django_belay.contract.state import INCOMPLETE
 from tests.app.debounced_jobs import count_changes
 from tests.app.worker_jobs import marks
 from tests.integration.lookups import count, rows
+from tests.integration.worker.debounce_helpers import ONE_WRITER
 from tests.integration.workers import eventually, open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 KEYS = "abcde"
-# SQLite has one writer at a time, and makes the others poll.
-ONE_WRITER = Lock() if connection.vendor == "sqlite" else nullcontext()
 
 
 def make_requests(seed, stop):

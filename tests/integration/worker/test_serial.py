@@ -13,7 +13,7 @@ from django.db import connections, transaction
 from django_belay.contract.state import INCOMPLETE
 from tests.app.serial_jobs import take_turn
 from tests.integration.lookups import count, rows
-from tests.integration.worker.test_debounce import ONE_WRITER
+from tests.integration.worker.debounce_helpers import ONE_WRITER
 from tests.integration.workers import eventually, open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]

@@ -18,7 +18,7 @@ from django_belay.engine.isolation import RevocationNotice
 from django_belay.engine.run import Run
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Ack
-from tests.unit.engine.test_run import NOW, make_definition, make_job
+from tests.unit.engine.factories import NOW, make_definition, make_job
 
 
 @pytest.fixture

@@ -23,10 +23,10 @@ from django.core.exceptions import ValidationError
 from django.db import IntegrityError
 from django.utils.functional import SimpleLazyObject
 
-from django_belay.contract import envelope
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.exceptions import ChildrenFailed, JobFailed, SignalTimeout
 from django_belay.parsing import ParseError
+from tests.unit.engine.stored_exceptions_helpers import restore
 
 
 class Declined(LookupError):
@@ -44,10 +44,6 @@ class Declined(LookupError):
 class Frozen(Exception):
     __slots__ = ("code",)
     code: int | None
-
-
-def restore(error):
-    return decode_exception(envelope.decode(envelope.encode(encode_exception(error), limit=500_000)))
 
 
 @pytest.mark.parametrize(

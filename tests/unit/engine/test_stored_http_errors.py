@@ -6,7 +6,7 @@ from io import BytesIO
 import pytest
 
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
-from tests.unit.engine.test_stored_exceptions import restore
+from tests.unit.engine.stored_exceptions_helpers import restore
 
 HEADERS, BODY = {"Set-Cookie": "private header"}, b"private body"
 

@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy
 from pydantic_core import PydanticCustomError
 
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
-from tests.unit.engine.test_stored_exceptions import restore
+from tests.unit.engine.stored_exceptions_helpers import restore
 
 
 class RowError(ValidationError):

@@ -31,7 +31,7 @@ from soak.reference_codec import crc
 
 from .helpers import catch_code, verify
 from .history import History, dump_state
-from .test_rare_errors import repoint
+from .rare_errors_helpers import repoint
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 COPY_OPTIONS = CopyOptions(durability="write")

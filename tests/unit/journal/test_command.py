@@ -8,7 +8,6 @@ import json
 import os
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -18,35 +17,13 @@ from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.format.value import encode_value
 from tests.compat.scenario import DATA
 
+from .command_helpers import FullDisk, init, run, run_json
 from .fixtures import build_fixtures, load
 
 
 @pytest.fixture
 def base(tmp_path: Path) -> str:
     return os.path.realpath(tmp_path)
-
-
-def run(*args: str) -> str:
-    out = io.StringIO()
-    call_command("belay_journal", *args, stdout=out)
-    return out.getvalue()
-
-
-def run_json(*args: str) -> tuple[int, dict[str, Any]]:
-    out = io.StringIO()
-    code = 0
-    try:
-        call_command("belay_journal", *args, "--format", "json", stdout=out)
-    except SystemExit as error:
-        code = int(error.code or 0)
-    return code, json.loads(out.getvalue())
-
-
-def init(base: str, name: str = "store") -> str:
-    path = f"{base}/{name}"
-    code, report = run_json("init", path, "--durability", "write")
-    assert (code, report["ok"]) == (0, True)
-    return path
 
 
 def test_invalid_settings_are_a_usage_error() -> None:
@@ -149,20 +126,6 @@ def test_os_error_is_reported_with_error_code(monkeypatch: pytest.MonkeyPatch, b
     monkeypatch.setattr("django_belay.management.commands.belay_journal.inspect", fail)
     code, report = run_json("verify", base)
     assert (code, report["refusal"], report["kind"]) == (1, "eacces", "io")
-
-
-class FullDisk:
-    """A failpoint handler that raises ENOSPC at the given failpoint."""
-
-    def __init__(self, point: str) -> None:
-        self.point = point
-
-    def before(self, name: str) -> None:
-        if name == self.point:
-            raise OSError(errno.ENOSPC, "No space left on device")
-
-    def after(self, step: failpoints.FileOperation) -> None:
-        return
 
 
 @pytest.mark.parametrize(

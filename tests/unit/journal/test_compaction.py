@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import gc
 import os
-import random
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -16,18 +15,14 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import compaction
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Retried, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.snapshot import TERMINAL, CoreJob
-from django_belay.storage.journal.state.store_state import StoreState
 
+from .compaction_helpers import HOUR, RowHistory, reread
 from .expiry import compact_by_age
 from .history import History, definition, dump_state
-
-HOUR = 3_600_000
 
 
 def open_store(path: str, **changes: Any) -> Journal:
@@ -35,14 +30,6 @@ def open_store(path: str, **changes: Any) -> Journal:
         "durability": "write", "writer": "inline", "rotation_target_bytes": 4096, "reserve_bytes": 0,
     }  # fmt: skip
     return open_journal(path, JournalOptions(**{**options, **changes}))
-
-
-def reread(path: str) -> dict[str, object]:
-    with acquire(path) as ownership:
-        recovered = recover(ownership)
-        state = dump_state(recovered.state)
-        recovered.close()
-    return state
 
 
 @pytest.mark.parametrize("offline", [True, False])
@@ -228,46 +215,6 @@ def test_extended_jobs_and_tables_are_preserved(root: str) -> None:
         last = dump_state(journal.state)
         assert set(journal.state.extended) == {bytes([1] * 16), bytes([2] * 16)}
     assert reread(root) == last
-
-
-class RowHistory:
-    """A generator of random valid operations on extended jobs, some wrapped in frames."""
-
-    def __init__(self, seed: int) -> None:
-        self.rng = random.Random(seed)
-        self.ids: list[bytes] = []
-        self.number = 0
-
-    def draw(self, state: StoreState) -> list[Any]:
-        self.number += 1
-        effects: dict[str, Any] = {"jobs": {}, "tables": {}}
-        for _ in range(self.rng.randrange(1, 4)):
-            if len(self.ids) < 4 or self.rng.random() < 0.3:
-                job_id = self.rng.randbytes(16)
-                self.ids.append(job_id)
-                columns = {
-                    "id": len(self.ids),
-                    "state": "ready",
-                    "order": state.next_order,
-                    "input": "x" * 40,
-                }
-                effects["jobs"][job_id.hex()] = {"revision": 1, "set": columns}
-                break
-            job_id = self.rng.choice(self.ids)
-            entry = state.extended.get(job_id)
-            if entry is None:
-                continue
-            name = self.rng.choice(["ready", "running", "succeeded", "failed"])
-            finished_at = self.number * HOUR if name in ("succeeded", "failed") else None
-            columns = {"state": name, "finished_at": finished_at, "note": self.number}
-            effects["jobs"][job_id.hex()] = {"revision": entry.revision + 1, "set": columns}
-        effects["tables"] = {"steps": {f"{self.number % 50}/a": {"n": self.number}}}
-        item = Operation(at=1, client="c", effects=encode_body(effects), op="ack", request=self.number)
-        pick = self.rng.random()
-        if pick < 0.8:
-            return [item]
-        mark = "commit" if pick < 0.9 else "abort"
-        return [Frame(mark="begin", operation="f"), item, Frame(mark=mark, operation="f")]
 
 
 @pytest.mark.slow

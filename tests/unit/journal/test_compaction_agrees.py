@@ -17,6 +17,7 @@ from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Operation, Row, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY
 
+from .compaction_agrees_helpers import finished_job
 from .helpers import catch_code
 from .history import History, definition, dump_state
 
@@ -95,18 +96,6 @@ def test_results_added_and_removed_during_compaction(root: str) -> None:
     assert not promoted
     assert list(journal.state.results) == ids[::2]
     compact_and_reopen(root, journal)
-
-
-def finished_job(job_id: bytes, order: int) -> list[Inserted | Started | Finished]:
-    common: dict[str, Any] = {"job_id": job_id, "at": 10}
-    return [
-        Inserted(definition=definition(), eligible_at=10, availability_order=order, **common),
-        Started(expected_revision=1, attempt=1, cycle_token=1, **common),
-        Finished(
-            expected_revision=2, diagnostic=None, disposition=0, execution_token=2, next_attempt=None,
-            next_due_at=None, outcome=0, **common,
-        ),
-    ]  # fmt: skip
 
 
 def test_base_accepts_rows_with_equal_order(root: str) -> None:

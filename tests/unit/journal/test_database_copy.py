@@ -24,7 +24,7 @@ from django_belay.storage.journal.files.ownership import acquire
 from tests.compat.previous import MissingCommit, extract
 from tests.prerequisites import missing_tool
 
-from .test_command import FullDisk, run, run_json
+from .command_helpers import FullDisk, run, run_json
 
 STORE, WRITE = "journal/store", "--durability=write"
 BACKUP = ("backup", STORE, "out/store", "out/catalog", "--with-database=out/db", WRITE)

@@ -16,7 +16,7 @@ import pytest
 
 from tests.prerequisites import ROOT
 
-from .test_command import init, run_json
+from .command_helpers import init, run_json
 
 NOBODY = 65534
 # The first two commands import everything before privileges are dropped, because the user "nobody" may

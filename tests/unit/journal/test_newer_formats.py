@@ -16,13 +16,8 @@ from django_belay.storage.journal.format.snapshot import decode_snapshot
 from soak import reference_codec as codec
 
 from .helpers import catch_error
+from .newer_formats_helpers import DEFINITION, JOB, RUNNING, append, inserted, mutation
 
-JOB = bytes(range(1, 17))
-POLICY = {"base_ms": 1000, "cap_ms": 60_000, "jitter_divisor": 4, "version": 1}
-DEFINITION = {
-    "args": {}, "definition_version": 1, "max_attempts": 3, "queue_key": "default", "retry_policy": POLICY,
-    "scheduled_at": None, "timeout_ms": 30_000, "worker_key": "mail",
-}  # fmt: skip
 DEFINITION_V2 = {
     **DEFINITION,
     "definition_version": 2,
@@ -30,14 +25,6 @@ DEFINITION_V2 = {
     "max_attempts": "infinity",
 }
 UNAVAILABLE = {"code": 8, "version": 1}
-
-
-def mutation(kind: int, revision: int, **body: Any) -> tuple[int, int, bytes]:
-    return 8, 1, struct.pack(">16sBQQQ", JOB, kind, revision - 1, revision, 5) + codec.value(body)
-
-
-def inserted(definition: dict[str, Any]) -> tuple[int, int, bytes]:
-    return mutation(1, 1, availability_order=1, definition=definition, eligible_at=5)
 
 
 def finished(outcome: int, diagnostic: dict[str, int]) -> tuple[int, int, bytes]:
@@ -51,7 +38,6 @@ def event(kind: int, **body: Any) -> tuple[int, int, bytes]:
     return kind, 2, codec.value({"at": 5, **body})
 
 
-RUNNING = [inserted(DEFINITION), mutation(3, 2, attempt=1, cycle_token=1)]
 NEWER = {
     "tay-2.0-completion": [*RUNNING, event(14, execution_token=2, expected_revision=2, job_id=JOB, result=1)],
     "tay-2.1-gate": [event(15, availability_key="smtp", expected_revision=0, retry_at=0, status="available")],
@@ -63,12 +49,6 @@ NEWER = {
     "mutation-kind": [*RUNNING, mutation(7, 3)],
     "schema": [(8, 3, b"")],
 }
-
-
-def append(root: str, records: list[tuple[int, int, bytes]]) -> None:
-    with next(Path(root).rglob("*.tay")).open("ab") as file:
-        for sequence, (kind, schema, payload) in enumerate(records, start=1):
-            file.write(codec.record(kind, schema, sequence, payload))
 
 
 def update_manifest(root: str, **changes: Any) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 import shutil
 import struct
@@ -41,7 +40,7 @@ from django_belay.storage.journal.format.manifest import (
     decode_manifest,
     encode_manifest,
 )
-from django_belay.storage.journal.format.metadata import decode_current, encode_current
+from django_belay.storage.journal.format.metadata import decode_current
 from django_belay.storage.journal.format.mutation import decode_mutation
 from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.format.scan import SegmentScan
@@ -54,6 +53,7 @@ from tests.crash.power_cut import Recorder
 from .fixtures import JOB, STORE, T, _metadata, snapshot
 from .helpers import catch_code, catch_error
 from .history import History, dump_state
+from .rare_errors_helpers import repoint
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 COPY_OPTIONS = CopyOptions(durability="write")
@@ -79,16 +79,6 @@ def open_with_records(root: Path, records: int = 30, **options: Any) -> Journal:
 
 def segments(root: Path) -> list[Path]:
     return sorted(root.glob("epochs/e-*/segments/*.tay"))
-
-
-def repoint(root: Path, **changes: Any) -> None:
-    file = next(root.glob("epochs/e-*/MANIFEST"))
-    data = encode_manifest(replace(decode_manifest(file.read_bytes()), **changes))
-    file.write_bytes(data)
-    current = decode_current((root / "CURRENT").read_bytes())
-    (root / "CURRENT").write_bytes(
-        encode_current(replace(current, manifest_sha256=hashlib.sha256(data).digest()))
-    )
 
 
 def test_trailing_footer_bytes_and_zero_store_id() -> None:

@@ -16,10 +16,10 @@ from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 
+from .compaction_agrees_helpers import finished_job
+from .compaction_helpers import RowHistory, reread
 from .helpers import catch_code
 from .history import History, dump_state
-from .test_compaction import RowHistory, reread
-from .test_compaction_agrees import finished_job
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 HOUR = 3_600_000 + 10
