@@ -1,4 +1,4 @@
-"""Decide whether a user's permissions give access to jobs. Every page, view and tool asks here.
+"""Decide whether a user's permissions give access to jobs. Every page, view and tool uses these checks.
 
 A permission covers every job. With django-tenants, the jobs of all tenants share one store, so a permission
 that a tenant can grant to its own users counts only in the schemas that ``TRUSTED_SCHEMAS`` lists.

@@ -39,7 +39,7 @@ def has_bridge_frames(error: BaseException) -> bool:
 
 
 def clear_bridge_frames(error: BaseException) -> None:
-    """Break the cycles that such a passage has made. All other frames keep their variables."""
+    """Clear the frames that passed an exception between threads or tasks. Others keep their variables."""
     for frame in _iter_bridge_frames(error):
         _clear(frame)
 
@@ -49,7 +49,7 @@ def _iter_bridge_frames(error: BaseException) -> Iterator[FrameType]:
         for frame, _line in traceback.walk_tb(related.__traceback__):
             if _get_module(frame) not in _BRIDGES:
                 continue
-            caller: FrameType | None = frame  # The executor that has called it has the same arguments.
+            caller: FrameType | None = frame  # The executor's frames above it hold the same arguments.
             while caller and _get_module(caller).startswith((*_BRIDGES, "django_belay.")):
                 yield caller
                 caller = caller.f_back

@@ -94,10 +94,8 @@ class BoundedConnection(psycopg.Connection[Any]):
             results += received
             if received[0].status == ExecStatus.FATAL_ERROR:
                 error = error_from_result(received[0], encoding=pgconn._encoding)
-                if isinstance(
-                    error, TransactionTimeout
-                ):  # The next read would only find the connection closed.
-                    raise error
+                if isinstance(error, TransactionTimeout):
+                    raise error  # The next read would only find the connection closed.
         pgconn.exit_pipeline_mode()
         return results[:-1]
 

@@ -98,7 +98,7 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
         return wrapper
 
-    # The site's index and its autocomplete view aren't among this class's URLs. They call these two.
+    # The site's index and its autocomplete view aren't among this class's URLs, but they call the next two methods.
 
     def has_module_permission(self, request: HttpRequest) -> bool:
         return access.find_untrusted_schema(request) is None and super().has_module_permission(request)

@@ -55,7 +55,8 @@ class ExceptionPath(type):
     def __instancecheck__(cls, error: object) -> bool:
         try:
             return isinstance(error, cls.load())
-        except ConfigurationError:  # It is raised before the task runs, and must not prevent the ack.
+        except ConfigurationError:
+            # The task has already reported the invalid path. Raising it again would prevent the ack.
             return False
 
 

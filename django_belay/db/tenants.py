@@ -1,4 +1,4 @@
-"""What django-tenants' settings and connections say about schemas. This never imports that package."""
+"""Read the schemas from django-tenants' settings and connections, without importing that package."""
 
 from __future__ import annotations
 

@@ -67,9 +67,8 @@ class BufferedLog:
         self.closed: threading.Event | None = None
         self.has_failed = False
         self._writer = writer
-        self._lines: deque[LogLine] = deque(
-            maxlen=MAX_LINES + 1
-        )  # The extra line shows that some were dropped.
+        # The extra line shows that some were dropped.
+        self._lines: deque[LogLine] = deque(maxlen=MAX_LINES + 1)
 
     @property
     def is_empty(self) -> bool:

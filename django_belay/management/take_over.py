@@ -1,4 +1,4 @@
-"""Lets a subprocess that is running its parent's program again stop it once Django is set up."""
+"""A subprocess runs its parent's program again to set Django up. This hook then stops that program."""
 
 from __future__ import annotations
 

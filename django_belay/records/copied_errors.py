@@ -63,10 +63,11 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
     if not ancestors:
         return
     child = Failure(frozenset(link.id for link in links), links[-1].kind, links[-1].errors)
-    children = [job for job in ancestors if job.parent_id is not None]
+    # An ancestor that is itself a child may have passed the error on to its own parent.
+    intermediate = [job for job in ancestors if job.parent_id is not None]
     lineage = [
         child,
-        *(Failure(frozenset({job.id, get_first_id(job)}), job.kind, job.errors) for job in children),
+        *(Failure(frozenset({job.id, get_first_id(job)}), job.kind, job.errors) for job in intermediate),
     ]
 
     def list_data(copies: Copies) -> Iterator[tuple[Job, Data]]:
@@ -87,15 +88,15 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
     if not was_seen and (links[-1].state == "succeeded" or not list_texts(child.errors)):
         return
 
-    copies, lasting = Copies([*lineage, *recorded]), Copies([*without_errors, *recorded])
+    copies, after_erasure = Copies([*lineage, *recorded]), Copies([*without_errors, *recorded])
     ids = {pk for failure in lineage for pk in failure.ids}
     unfinished = next((job for job in ancestors if not is_terminal(job.state)), None)
     spawners: set[int] = set()
-    kept: set[int] = set()
+    erase_later: set[int] = set()
     for job, data in list_data(copies):
         if _is_spawn(data, ids):
             spawners.add(job.id)
-        # Before the spawn, a step with the child's message is its source, such as an address, and not a copy.
+        # A step that ran before the spawn cannot have a copy. It may have the message's source, such as an address.
         is_earlier = data.place == "step" and job.id not in spawners
         value = (by_id if is_earlier else copies).erase(
             erase_entries(data.value) if data.is_errors else data.value
@@ -107,17 +108,17 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
         elif not unfinished:
             yield job.id, data._replace(value=envelope.encode(value))
         else:
-            # Once the child's messages are gone, only the recorded ones can be searched for.
-            kept.add(links[0].id if lasting.erase(data.value) == value else job.id)
-    if unfinished and kept:
+            # A second erasure of the child finds only the messages that an ancestor has recorded. If those
+            # are not enough, the ancestor itself must be erased.
+            erase_later.add(links[0].id if after_erasure.erase(data.value) == value else job.id)
+    if unfinished and erase_later:
+        advice = [f"erase job {pk}{' again' if pk in child.ids else ''}" for pk in sorted(erase_later)]
         logger.warning(
             "The error of job %s remains in a step history, because job %s may still replay it. %s once that job "
             "has finished.",
             links[0].id,
             unfinished.id,
-            " and ".join(
-                f"erase job {pk}" + " again" * (pk in child.ids) for pk in sorted(kept)
-            ).capitalize(),
+            " and ".join(advice).capitalize(),
         )
 
 

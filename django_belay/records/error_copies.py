@@ -23,7 +23,7 @@ from django_belay.records.reserved import ERASED_MARKER
 MIN_LENGTH: Final = 12
 
 _TEXT_KEYS: Final = ("error", "reason", "detail", "traceback")
-#: The values of those keys that describe a state. The engine reads them.
+#: The values of ``_TEXT_KEYS`` that are codes instead of messages. They stay, because the engine reads them.
 _CODES: Final = ("lease_expired", "budget_exceeded", "cancelled", CANCEL_REQUESTED, DOOMED)
 #: The errors whose messages the engine composes from those of child jobs, each with its introduction.
 _COMPOSED: Final = [
@@ -175,7 +175,7 @@ def _replace(text: str, known: str) -> str:
 
 
 def _cut_shortened(text: str) -> str:
-    """Remove the end of a list of failures whose middle was omitted, because it has no known owner."""
+    """Remove the end of a list of failures whose middle was omitted, because it may be about any of the jobs."""
     first = _ANY_INTRODUCTION.search(text) if _GAP in text else None
     gap = text.find(_GAP, first.end()) if first else -1
     return text if gap < 0 else text[:gap] + _GAP + ERASED_MARKER

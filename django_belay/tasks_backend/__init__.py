@@ -268,7 +268,7 @@ def _check_app() -> Iterator[checks.CheckMessage]:
 
 @cache
 def _log_missing_app() -> None:
-    """Log that check once. Django skips it if nothing has imported ``django.tasks`` before the checks start."""
+    """Log ``belay.W049`` once. Django skips that check unless ``django.tasks`` is imported before it starts."""
     for message in _check_app():
         if not message.is_silenced():
             logger.warning("%s %s (%s)", message.msg, message.hint, message.id)

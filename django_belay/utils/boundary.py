@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Boundary:
-    """Has the attributes of the module that ``load`` imports, and calls it when the first one is read.
+    """A proxy for the module that ``load`` imports. It calls ``load`` when an attribute is first read.
 
     ``docs/internals/architecture.md`` lists the boundaries. Give type checkers the module itself, under the same name.
     """
@@ -21,9 +21,8 @@ class Boundary:
         self._load = load
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith(
-            "_"
-        ):  # Tools that examine every global, such as doctest, must not load the module.
+        # Tools that examine every global, such as doctest, must not load the module.
+        if name.startswith("_"):
             raise AttributeError(name)
         module = self._load()
         self.__dict__ = vars(module)  # Later reads do not get here.
@@ -33,8 +32,8 @@ class Boundary:
 class Real:
     """The time types and the clock, for the constants and defaults of modules that are loaded at a boundary.
 
-    That can happen during a test in which freezegun has replaced them. It later restores a module's own variables,
-    but not the contents of a set or a dictionary. It leaves the attributes of a class alone.
+    Such a module may be imported during a test in which freezegun has replaced them. freezegun later restores the
+    module's variables, but not the contents of a set or a dictionary. It never replaces the attributes of a class.
     """
 
     date = datetime.date

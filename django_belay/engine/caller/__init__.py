@@ -1,1 +1,1 @@
-"""What the API knows of its caller and of defined steps. Unlike ``durable/``, every process loads this."""
+"""Define steps, and find the job that is calling the API. Unlike ``durable/``, every process loads this."""

@@ -1,4 +1,4 @@
-"""Check the undo of a step, and find the steps that stored compensations name. Nothing is imported for that."""
+"""Check the undo of a step, and find the steps that stored compensations name. This never imports by name."""
 
 from __future__ import annotations
 

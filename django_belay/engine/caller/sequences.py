@@ -146,7 +146,7 @@ class CallSequence:
             if sequence.owner in tasks and sequence.owner not in in_use:
                 sequence.owner = None
         for unawaited in {id(one.unawaited): one.unawaited for one in (self, *sequences)}.values():
-            unawaited.forget_started()  # Each entry has its caller.
+            unawaited.forget_started()  # Each entry refers to the task that made the call.
 
     def _release(self) -> None:
         self.owner = None

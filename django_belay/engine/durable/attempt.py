@@ -317,12 +317,12 @@ class Attempt:
         calls.simulate_crash()
 
     def release_later(self, error: BaseException) -> None:
-        """Let a step's exception be freed before the next step runs, although asgiref may put it in a cycle."""
+        """Note a step's exception that may be in a reference cycle, so that it is freed before the next step."""
         if self.run.definition.is_async or frames.has_bridge_frames(error):
             self._failures.append(error)
 
     def _release_failures(self, keep: Collection[BaseException]) -> None:
-        """Break those cycles, except for the exceptions that are still being handled or raised."""
+        """Break the cycles of the noted exceptions, except for those that are still being handled or raised."""
         failures, self._failures = self._failures, []
         for error in failures:
             if any(error is other for other in keep):

@@ -33,7 +33,7 @@ _MAX_CALLS = 1_000
 class Handled(NamedTuple):
     """An exception, the calls that its handler made, and whether there was work to undo before them.
 
-    ``error`` contains only that exception.
+    ``error`` is a set with only that exception, so that the reference to it is weak.
     ``decided`` has all the run's exceptions for which an ``except`` block has called a step or started a child job.
     """
 
