@@ -4,9 +4,9 @@ Such a step *holds* its run's slot. While jobs are due but cannot start, at most
 rounded up. The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
 parks them all, because its replacement cannot.
 
-A wait for a rate limit can go on indefinitely, so it gives up even an only slot, or one in which its job's other steps are
-running. That is costly, so it does so only for a job that *outranks* its own: one with a higher priority or, in a
-fair queue, any job of its priority once it has had its turn.
+A wait for a rate limit can go on indefinitely. Its run therefore also parks if it has the only slot, or if its other steps
+are running. That is costly, so it happens only for a due job that *outranks* the run. A job with a higher priority does.
+In a fair queue, so does a job with the same priority, once the run has had its turn.
 
 As with any wait in place, a run also parks if another job is waiting for its database connection.
 """
@@ -38,7 +38,7 @@ class Hold(NamedTuple):
         since: When the step began to wait, which may have been in an earlier run.
         is_for_limit: Whether it waits for a rate limit, rather than for a backoff.
         is_working: Whether other steps of the job are running in the slot.
-        has_turn: Whether the run has made fewer calls than a tenant's turn has.
+        has_turn: Whether the run has calls left in its tenant's turn, which is as long as a grant.
     """
 
     can_park: bool

@@ -111,8 +111,10 @@ def classify_exception(
 ) -> Outcome | None:
     """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease.
 
-    With ``is_retry_free``, ``RetryAfter`` snoozes the job instead of consuming the attempt. With ``skips_backoffs``,
-    one without a delay is retried at once however often it is repeated. With ``has_advanced``, it isn't a repetition.
+    Args:
+        is_retry_free: Whether ``RetryAfter`` snoozes the job instead of consuming the attempt.
+        has_advanced: Whether a step has finished since the last failure, which restarts the count of zero delays.
+        skips_backoffs: Whether a zero delay is retried at once, however often it is repeated.
     """
     outcome = _classify(
         error, job, options, now, default_backoff, is_retry_free, has_advanced, skips_backoffs

@@ -44,7 +44,7 @@ class WaiterName(NamedTuple):
     Attributes:
         queue: The prefix that identifies the limit's key and the job's queue.
         priority: That prefix and the job's priority.
-        level: That prefix and a digit, which is 0 if the job was woken in vain and so goes first.
+        level: That prefix and a digit, which is 0 if the job was woken but got no unit, and so goes first.
         group: That prefix and the job's partition key. A queue that can claim one of a group's jobs can claim all.
         since_ms: When the job began to wait.
     """
@@ -145,7 +145,7 @@ class LineState:
         self.cursors[name.level] = name.group
 
     def get_empty_range(self, priority: str, place_ms: int) -> tuple[int, int]:
-        """Return a range of times in which a priority has no due jobs but woken ones. It starts before a place."""
+        """Return a range that starts before ``place_ms``, and in which only woken jobs of a priority are due."""
         start, _, end = self.cursors.get(priority, "").partition(":")
         return (int(start), int(end)) if end and int(start) < place_ms else (place_ms - 1, place_ms - 1)
 

@@ -24,7 +24,7 @@ def get_max_size(database: Mapping[str, Any]) -> int | None:
 
 
 def configure_pools(options: Mapping[str, float], *, overrides: bool) -> None:
-    """Give the pools options, in place of the project's own only with ``overrides``. Their maximum sizes stay."""
+    """Add options to each pool, and keep its maximum size. The project's options win, unless ``overrides`` is true."""
     for alias, database in connections.settings.items():
         pool = database["OPTIONS"].get("pool")
         if not pool or connections[alias].vendor != "postgresql":

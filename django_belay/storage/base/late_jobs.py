@@ -3,9 +3,9 @@
 A line *watches* one woken job of each group. A job that is *late* shows that its group can't run, for example because
 its tenant has no free slot. The group is passed over until that job has been claimed.
 
-If no job of its level that was woken with it or later has started, the whole level is *stalled*, for example because its queue
-has no worker. It is passed over too, but the first jobs of its other groups are woken without tickets. If one of
-these *probes* starts, only the late groups remain passed over.
+The late job's whole level may be unable to run, for example because its queue has no worker. The level counts as *stalled*
+until a job starts that was woken with the late one or after it. A stalled level is passed over too, but the first jobs of
+its other groups are woken without tickets. If one of these *probes* starts, only the late groups remain passed over.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class Levels(defaultdict[str, Level]):
     def load(self, stored: dict[str, list[int]], reader: LineReader, limit: StepLimit, now_ms: int) -> None:
         """Add the stored watches. If one is overdue, find out which jobs have started."""
         watches = {key: Watch(*values) for key, values in stored.items() if key != get_level(key)}
-        for level in stored.keys() - watches.keys():
-            self[level].started_ms = stored[level][-1]
+        for name in stored.keys() - watches.keys():
+            self[name].started_ms = stored[name][-1]
         started = set()
         if any(watch.late_ms <= now_ms for watch in watches.values()):
             jobs = reader.read_jobs([watch.job_id for watch in watches.values()])
@@ -81,14 +81,14 @@ class Levels(defaultdict[str, Level]):
                 if not (job.is_parked_until(watch.ready_ms) and job.can_run_in(limit, group))
             }
         for group, watch in watches.items():
-            one = self[get_level(group)]
+            level = self[get_level(group)]
             if group in started:
-                one.started_ms = max(one.started_ms, watch.late_ms)
+                level.started_ms = max(level.started_ms, watch.late_ms)
             else:
-                (one.late if watch.late_ms <= now_ms else one.pending)[group] = watch
-        for one in self.values():
-            if len(one.late) >= MAX_WATCHED:
-                del one.late[min(one.late.items(), key=lambda item: item[1].late_ms)[0]]
+                (level.late if watch.late_ms <= now_ms else level.pending)[group] = watch
+        for level in self.values():
+            if len(level.late) >= MAX_WATCHED:
+                del level.late[min(level.late.items(), key=lambda item: item[1].late_ms)[0]]
 
     def dump(self) -> Iterator[tuple[str, list[int]]]:
         for name, level in self.items():

@@ -44,7 +44,7 @@ from django_belay.storage.base.waiters import LineReader, Waiter, Wake
 MAX_TICKETS: Final = 500
 #: A search ends after reading this many waiters, as it holds a lock. The next one continues at once.
 MAX_READ: Final = 2_000
-#: A woken job is late after a tenth of the period, but at least after ``RENEWAL`` and at most after this.
+#: After the lead, a woken job has a tenth of the period to start. That time is at least ``RENEWAL`` and at most this.
 MAX_GRACE: Final = timedelta(seconds=10)
 #: The longest time between searches while a job is late. It may be cancelled, which doesn't make the line due.
 MAX_LATE_GAP: Final = timedelta(minutes=1)

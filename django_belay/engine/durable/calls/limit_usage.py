@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
 
 class Stage(Enum):
-    """A run's claim on a limit. A call that tries to park ends the claim, and so returns the run to ``NEW``."""
+    """A run's precedence over the other callers of a limit. A call that tries to park returns the run to ``NEW``."""
 
-    #: It has no claim on the limit.
+    #: It has no precedence.
     NEW = auto()
     #: An earlier run parked for the limit. The next call finds out whether it is ``WOKEN`` or, if not, ``NEW``.
     RESUMED = auto()
@@ -46,8 +46,9 @@ class PendingPark:
     The job joins the line once its other tasks have stopped. If they keep it running, its calls ask again as ``WOKEN``.
 
     Attributes:
-        name: The name of its waiter.
-        until: When it resumes if nothing wakes it.
+        name: The name of the job's waiter.
+        units: The calls that the job may make when it is woken.
+        until: When the job resumes if nothing wakes it.
         room_at: When the limit should have room.
         began_at: When the first call tried to park.
         was_asked: Whether the worker asked the job to park.
@@ -164,9 +165,10 @@ class Throttles:
 
 
 def _has_too_many_keys(attempt: Attempt, limit: StepLimit) -> bool:
-    """Return whether more keys have parked within a period than the job's queue has slots in this process.
+    """Count a limit's key as busy, and return whether the job's queue has fewer slots in this process than busy keys.
 
-    If their jobs all kept their places, the first would fill the slots and never let the others start.
+    A key is busy for a period after a job has parked for it. If the jobs of too many keys kept their places, the
+    first would fill the slots and never let the others start.
     """
     if not limit.is_per_key:
         return False

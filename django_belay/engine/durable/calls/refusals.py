@@ -8,6 +8,8 @@ The step history matches a call only with the record at its own position, so it 
   idempotency key. See ``find_unanswered()``, and ``find_child()`` for the move out of a child job.
 
 Both rules consider only the sequences that the new call holds up, because any other may still reach its own calls.
+
+``check_guards()`` also keeps a job that has needed review on its recorded path. See ``cleanup.resuming``.
 """
 
 from __future__ import annotations

@@ -198,7 +198,8 @@ class Throttle:
     def _make_ticket(self) -> int:
         """Return a ticket that is ordered by priority if no job is parked, and otherwise by time.
 
-        That of a woken job dates from when it began to wait, so it leaves no unit idle for one that has yet to start.
+        A woken job's ticket dates from when it began to wait. It therefore precedes the tickets that the line has given
+        to jobs that have yet to start, and no unit stays idle for those.
         """
         usage = self._usage
         if usage.stage is Stage.WOKEN:
@@ -346,12 +347,11 @@ class Throttle:
             return RENEWAL
         if now - park.looked_at >= SEARCH_INTERVAL:
             usage.front, park.looked_at = self._read_front(), now
-        return (
-            None if usage.front else timedelta(0)
-        )  # Its calls keep it running, and nobody is left to give way to.
+        # Its running calls keep it from parking, which matters only while another job is in the line.
+        return None if usage.front else timedelta(0)
 
     def _get_waiter_name(self, since: datetime) -> str:
-        """Return the job's name in the line. One that was woken in vain, as by a pause, keeps its tenant's turn."""
+        """Return the job's name in the line. If it was woken but got no unit, it keeps its tenant's turn."""
         job, was_woken = self._job, self._usage.stage is Stage.WOKEN
         partition = self._services.queues.get_limits(job.queue).partition
         tenant = partition.get_key(getattr(job, partition.column)) if partition else ""
@@ -361,7 +361,7 @@ class Throttle:
         return step_lines.get_waiter_name(group, since, job.id)
 
     def _book(self, room_at: datetime, units: int) -> datetime | None:
-        """Return the job's time if the journal's owner is too old to have lines."""
+        """Book and return a fixed time for the job, if the journal's owner is too old to have lines."""
         limit, storage = self._limit, self._services.storage
         book = partial(
             storage.book_without_line, earliest=room_at, length=limit.cycle * units / limit.allowed

@@ -1,7 +1,7 @@
 """Decide whether a job may run its failed work again, although it has made other calls since the failure.
 
-It may if those calls are plain steps and waits, such as the release of a lock. Any other call may have paid or refunded
-because of the failure. A call counts from its start, so one that another task had already started is not a later call.
+It may if those calls are waits, or steps without an undo or an idempotency key, such as the release of a lock. Any other
+call may have paid or refunded because of the failure. A call that another task had already started is not a later call.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from django_belay.records.step_history import Header, read_header, read_value
 
 
 def list_later(history: History, failures: Collection[str], handler_calls: Iterable[str] = ()) -> list[Step]:
-    """Return the records from the first of some failures onward, and those of their handlers' calls."""
+    """Return the records from the first of ``failures`` onward, and the records of ``handler_calls``."""
     steps = dict(history.steps)
     names = set(dropwhile(lambda name: name not in failures, steps))
     # A call that runs again after an earlier accident was made before these failures, or beside them.
@@ -28,7 +28,7 @@ def list_later(history: History, failures: Collection[str], handler_calls: Itera
 
 
 def _list_records(history: History, calls: Iterable[str]) -> set[str]:
-    """Return the names of some calls' results, inner records, keys and undos."""
+    """Return the names of the results, inner records, keys and undos of these calls."""
     own = {name for call in calls for name in (call, *history.nested_in(call))}
     steps = list(history.steps.values()) if own else []
     keys = (name for name, key in find_key_records(steps).items() if key.call in own)
@@ -36,7 +36,7 @@ def _list_records(history: History, calls: Iterable[str]) -> set[str]:
 
 
 def list_cancellations(history: History, failures: Collection[str]) -> list[str]:
-    """Return the records of the calls that were cancelled after some failures, as a task group does."""
+    """Return the records of the calls that were cancelled after the first of ``failures``, as by a task group."""
     later = dropwhile(lambda step: step.name not in failures, list(history.steps.values()))
     return [step.name for step in later if step.name.startswith(FAILED) and "error" not in read_value(step)]
 
@@ -69,7 +69,7 @@ def _have_key(history: History, later: Collection[Step]) -> bool:
 
 
 def _have_successive_failures(later: Iterable[Step]) -> bool:
-    """Return whether calls have failed one after another. The calls between them would change their positions."""
+    """Return whether calls have failed one after another. If the first succeeded, the rest could change position."""
     first_calls: dict[str, int] = {}  # The first call of each sequence's failed batch.
     for header in (_read_header(step) for step in later if step.name.startswith(FAILED)):
         if header.position:
