@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Continued, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.declarations import write
 
 
 # Ack and Applied are read-only, but frozen=True would slow down every job.

@@ -12,7 +12,7 @@ from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.state import State
 from django_belay.records.reserved import copy_meta
 from django_belay.storage.base.acks import Ack, AckResult
-from django_belay.storage.base.marks import local, read, write
+from django_belay.storage.base.declarations import local, read, write
 
 Backoff: TypeAlias = Callable[[int], timedelta]
 #: A function that takes a failed job's ID and kind, and returns the jobs to enqueue along with the failure.

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.state import State
-from django_belay.storage.base.marks import local, read, write
+from django_belay.storage.base.declarations import local, read, write
 
 
 @dataclass(slots=True, unsafe_hash=True)  # Read-only, but frozen=True would slow down every enqueue.

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
 
 from django_belay.contract.state import State
-from django_belay.storage.base.marks import local, write
+from django_belay.storage.base.declarations import local, write
 
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage

@@ -7,8 +7,8 @@ from typing import Protocol
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
 from django_belay.records.messages import Inbox
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.base.jobs import Inserted
-from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.steps import NewStep
 
 

@@ -13,9 +13,9 @@ from django_belay.contract.notification import Notification
 from django_belay.storage.base.acks import AckStorage
 from django_belay.storage.base.claims import ClaimStorage
 from django_belay.storage.base.control import ControlStorage
+from django_belay.storage.base.declarations import local, read
 from django_belay.storage.base.jobs import JobStorage
 from django_belay.storage.base.maintenance import MaintenanceStorage
-from django_belay.storage.base.marks import local, read
 from django_belay.storage.base.messages import MessageStorage
 from django_belay.storage.base.rates import RateStorage
 from django_belay.storage.base.runtime import RuntimeStorage

@@ -9,7 +9,7 @@ from typing import Protocol
 from django_belay.contract.admission import Rate
 from django_belay.contract.job import JSON
 from django_belay.records.step_limits import Refusal, StepLimit
-from django_belay.storage.base.marks import local, read, write
+from django_belay.storage.base.declarations import local, read, write
 
 
 class RateStorage(Protocol):

@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import Literal, Protocol
 
 from django_belay.contract.job import JSON, NewJob
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.base.jobs import Inserted
-from django_belay.storage.base.marks import read, write
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

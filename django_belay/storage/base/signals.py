@@ -8,7 +8,7 @@ from typing import Protocol
 
 from django_belay.contract.job import JSON, Lease, RunStatus, Signal
 from django_belay.contract.outcome import Awaiting
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 
 
 class SignalStorage(Protocol):

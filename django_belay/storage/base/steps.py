@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, Protocol
 
 from django_belay.contract.job import JSON, Event, Lease, RunStatus, Step
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16

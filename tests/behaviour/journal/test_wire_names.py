@@ -7,7 +7,7 @@ import pytest
 from django_belay.contract.admission import Rate
 from django_belay.contract.job import Lease
 from django_belay.storage.base import NewStep, Storage
-from django_belay.storage.base.marks import get_mark
+from django_belay.storage.base.declarations import get_declaration
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -40,7 +40,11 @@ def test_only_declared_methods_are_allowed() -> None:
 def test_client_forwards_every_operation_that_is_not_local() -> None:
     for name in dir(Storage):
         method = getattr(Storage, name)
-        if callable(method) and not name.startswith("_") and not getattr(get_mark(method), "is_local", False):
+        if (
+            callable(method)
+            and not name.startswith("_")
+            and not getattr(get_declaration(method), "is_local", False)
+        ):
             assert getattr(RemoteStore, name).__code__.co_filename.endswith("client.py"), name
 
 

@@ -25,4 +25,6 @@ MOVED_NAMES: dict[str, str | None] = {
     "django_belay.engine.durable.context.sync_context": "django_belay.engine.contexts.sync_context",
     "django_belay.engine.durable.cleanup.known_steps": "django_belay.engine.caller.known_steps",
     "django_belay.records.job_log:Line": "django_belay.records.job_log:LogLine",
+    "django_belay.storage.base.marks": "django_belay.storage.base.declarations",
+    "django_belay.storage.base.declarations:get_mark": "django_belay.storage.base.declarations:get_declaration",
 }

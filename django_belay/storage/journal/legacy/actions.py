@@ -12,7 +12,7 @@ from django_belay.contract.job import Job
 from django_belay.records.cleanup import NEEDED, Cancellation
 from django_belay.storage.base import Storage
 from django_belay.storage.base.control import Controlled, ControlStorage
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 
 
 class ReleasedActions(ControlStorage):

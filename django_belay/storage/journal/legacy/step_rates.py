@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.step_limits import StepLimit
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.journal.store import transitions
 from django_belay.storage.journal.store.operations import atomic
 from django_belay.storage.journal.store.rates import RateOperations, delete_ticket

@@ -34,7 +34,7 @@ from django_belay.storage.base import (
     Listener,
     Renewal,
 )
-from django_belay.storage.base.marks import NO_FALLBACK
+from django_belay.storage.base.declarations import NO_FALLBACK
 from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
@@ -73,7 +73,7 @@ class HeldLeases:
 class _Forwarder(JournalOperations):
     """The journal's operations, each replaced below by a method that sends the call to the owner.
 
-    The methods marked ``local`` are inherited as they are.
+    The methods declared ``local`` are inherited as they are.
     """
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, get_type_hints
 
 from django_belay.contract.notification import Notification
 from django_belay.storage.base import Storage
-from django_belay.storage.base.marks import Mark, get_mark, write
+from django_belay.storage.base.declarations import Declaration, get_declaration, write
 from django_belay.storage.journal.store.store import JournalOperations
 
 from .codec import Codec, DecodeError, build_codec
@@ -76,20 +76,20 @@ class Operation:
         return arguments
 
 
-def _find_declarations() -> Iterator[tuple[Callable[..., Any], Mark]]:
-    """Yield the methods that the journal has marked, and the other public methods of the storage protocol.
+def _find_declarations() -> Iterator[tuple[Callable[..., Any], Declaration]]:
+    """Yield the methods that the journal has declared, and the other public methods of the storage protocol.
 
-    The journal marks an operation that the protocol lacks, or to which it adds a parameter.
+    The journal declares an operation that the protocol lacks, or to which it adds a parameter.
     """
     for name, method in inspect.getmembers(JournalOperations, inspect.isfunction):
-        if mark := get_mark(method):
-            yield method, mark
+        if declaration := get_declaration(method):
+            yield method, declaration
         elif hasattr(Storage, name) and not name.startswith("_"):
-            declaration = getattr(Storage, name)
-            yield declaration, get_mark(declaration) or write()
+            inherited = getattr(Storage, name)
+            yield inherited, get_declaration(inherited) or write()
 
 
-def _build_operation(method: Callable[..., Any], mark: Mark) -> Operation:
+def _build_operation(method: Callable[..., Any], declaration: Declaration) -> Operation:
     where, hints = method.__qualname__, get_type_hints(method)
     parameters = tuple(
         Parameter(param.name, build_codec(hints[param.name], where=f"{where}, {param.name}"), param.default)
@@ -97,26 +97,26 @@ def _build_operation(method: Callable[..., Any], mark: Mark) -> Operation:
         if param.name not in ("self", "txn")  # The store supplies the transaction.
     )
     operation = Operation(
-        name=mark.wire_name or method.__name__,
+        name=declaration.wire_name or method.__name__,
         method=method.__name__,
         parameters=parameters,
         result_codec=build_codec(hints["return"], where=where, trusted=True),
-        is_read_only=mark.is_read_only,
-        is_repeatable=mark.is_repeatable,
-        fallback=mark.fallback,
+        is_read_only=declaration.is_read_only,
+        is_repeatable=declaration.is_repeatable,
+        fallback=declaration.fallback,
     )
-    if mark.added is None:
+    if declaration.added is None:
         return operation
-    added, wire_name = mark.added
+    added, wire_name = declaration.added
     older = tuple(parameter for parameter in parameters if parameter.name != added)
     return replace(operation, parameters=older, added=(added, replace(operation, name=wire_name)))
 
 
 #: The operations by the name of their method.
 METHODS: Final = {
-    method.__name__: _build_operation(method, mark)
-    for method, mark in _find_declarations()
-    if not mark.is_local
+    method.__name__: _build_operation(method, declaration)
+    for method, declaration in _find_declarations()
+    if not declaration.is_local
 }
 #: The allow-list: all operations by wire name.
 OPERATIONS: Final = {

@@ -45,7 +45,7 @@ from django_belay.storage.base import (
     no_follow_ups,
     no_rescue,
 )
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 from django_belay.utils.log import get_logger
 
 from . import transitions

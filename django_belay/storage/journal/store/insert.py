@@ -15,7 +15,7 @@ from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
 from django_belay.storage.base import Inserted, NewStep
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES

@@ -32,7 +32,7 @@ from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
 from django_belay.records.reserved import GAP, MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Inserted, NewStep, Storage
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.base.writes import Enqueue, Entry, RecordStep, Write
 from django_belay.utils.log import get_logger
 

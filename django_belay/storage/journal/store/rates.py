@@ -9,7 +9,7 @@ from django_belay.contract.admission import Rate
 from django_belay.records.slices import Slices
 from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_key, read_refusal, read_tickets
 from django_belay.storage.base import Demand
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.declarations import write
 
 from .claims import add_to_counter, build_rate_admission
 from .memory import rate_key

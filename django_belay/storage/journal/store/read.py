@@ -15,7 +15,7 @@ from django_belay.contract.state import TERMINAL, State
 from django_belay.records.lines import SERIAL_LINE
 from django_belay.records.messages import CONTINUED, Inbox, get_first_id, has_continued
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
-from django_belay.storage.base.marks import read
+from django_belay.storage.base.declarations import read
 
 from .inboxes import find_last_job, list_links
 from .operations import Operations, locked

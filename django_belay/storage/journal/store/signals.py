@@ -16,7 +16,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
 from django_belay.records.reserved import LOG_SIGNAL, STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep, StartResult
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.declarations import write
 from django_belay.storage.journal.state.tables import find_signal_job
 
 from . import transitions

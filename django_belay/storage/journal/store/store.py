@@ -19,7 +19,7 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.records.reserved import REJECTED_SCOPE
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Capabilities, Listener, Storage
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.declarations import read, write
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.legacy.step_rates import ReleasedStepRates
 

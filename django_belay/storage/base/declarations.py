@@ -1,7 +1,7 @@
-"""Marks that declare how a storage operation behaves when it is sent to another process.
+"""Decorators that declare how a storage operation behaves when it is sent to another process.
 
 The journal's RPC derives its allow-list, its client and its resend rules from them. A method of the storage
-protocol that has no mark is a write that is not repeatable.
+protocol that has none is a write that is not repeatable.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NO_FALLBACK: Final = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
+class Declaration:
     """A decorator that attaches itself to a method. Create one with :func:`read` or :func:`write`."""
 
     is_local: bool = False
@@ -28,16 +28,16 @@ class Mark:
     fallback: object = NO_FALLBACK
 
     def __call__(self, method: F) -> F:
-        vars(method)["mark"] = self
+        vars(method)["declaration"] = self
         return method
 
 
-def read(*, wire_name: str | None = None, fallback: object = NO_FALLBACK) -> Mark:
-    """Mark an operation that changes nothing. It is executed again if the request is resent.
+def read(*, wire_name: str | None = None, fallback: object = NO_FALLBACK) -> Declaration:
+    """Declare an operation that changes nothing. It is executed again if the request is resent.
 
     The arguments are those of :func:`write`.
     """
-    return Mark(is_read_only=True, is_repeatable=True, wire_name=wire_name, fallback=fallback)
+    return Declaration(is_read_only=True, is_repeatable=True, wire_name=wire_name, fallback=fallback)
 
 
 def write(
@@ -46,8 +46,8 @@ def write(
     wire_name: str | None = None,
     added: tuple[str, str] | None = None,
     fallback: object = NO_FALLBACK,
-) -> Mark:
-    """Mark an operation that changes the store.
+) -> Declaration:
+    """Declare an operation that changes the store.
 
     Args:
         repeatable: Whether it is safe to execute twice, because it detects its earlier effects or acts only on
@@ -57,13 +57,13 @@ def write(
             use it. If it is ``None`` or empty it isn't sent, so an older journal owner still accepts the call.
         fallback: The result to return if the journal's owner is too old to know the operation.
     """
-    return Mark(is_repeatable=repeatable, wire_name=wire_name, added=added, fallback=fallback)
+    return Declaration(is_repeatable=repeatable, wire_name=wire_name, added=added, fallback=fallback)
 
 
-#: Marks a method that is never sent. It runs in the caller's process, where it may call other operations.
-local = Mark(is_local=True)
+#: Declares a method that is never sent. It runs in the caller's process, where it may call other operations.
+local = Declaration(is_local=True)
 
 
-def get_mark(method: object) -> Mark | None:
-    mark = getattr(method, "mark", None)
-    return mark if isinstance(mark, Mark) else None
+def get_declaration(method: object) -> Declaration | None:
+    declaration = getattr(method, "declaration", None)
+    return declaration if isinstance(declaration, Declaration) else None
