@@ -89,11 +89,13 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
         return
 
     copies, after_erasure = Copies([*lineage, *recorded]), Copies([*without_errors, *recorded])
+    candidates = list(list_data(copies))
+    copies.spare_shared([data.value for _, data in candidates])
     ids = {pk for failure in lineage for pk in failure.ids}
     unfinished = next((job for job in ancestors if not is_terminal(job.state)), None)
     spawners: set[int] = set()
     erase_later: set[int] = set()
-    for job, data in list_data(copies):
+    for job, data in candidates:
         if _is_spawn(data, ids):
             spawners.add(job.id)
         # A step that ran before the spawn cannot have a copy. It may have the message's source, such as an address.

@@ -1,7 +1,7 @@
 """Find and replace the copies of jobs' errors in a JSON value.
 
 A copy is a recorded outcome or ``JobError`` with the job's ID, a message that introduces the error with the job's ID
-and kind, or the text of one of the job's error entries.
+and kind, or the text of one of the job's error entries, unless another job's error has the same text.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _COMPOSED: Final = [
 ]
 #: How ``job_error()`` introduces an error: the job's ID, its kind in parentheses, and a phrase up to a colon.
 _INTRODUCTION: Final = r"(?<!\d)(?:{ids}) \({kind}\) [^:\n]+: "
-_ANY_INTRODUCTION: Final = re.compile(_INTRODUCTION.format(ids=r"\d+", kind=r"[^()\n]+"))
+_ANY_INTRODUCTION: Final = re.compile(_INTRODUCTION.format(ids=r"(?P<id>\d+)", kind=r"[^()\n]+"))
 #: What a traceback has in place of the middle of a long message.
 _GAP: Final = "…\n…"
 #: The characters that every encoding stores as they are.
@@ -112,7 +112,7 @@ class Copies:
                 if own:
                     jobs.add((failure.ids, failure.kind))
                     endings |= {format_error_entry(entry), str(entry.get("reason") or "")}
-        self._texts = _list_quoted_forms(texts)
+        self._own_texts, self._texts = texts, _list_quoted_forms(texts)
         plain = {max(_PLAIN.findall(text[: MIN_LENGTH * 4]), key=len, default="") for text in texts}
         self.clues = sorted({*map(str, self._ids), *plain})
         starts = (
@@ -123,6 +123,25 @@ class Copies:
         self._introduced = re.compile(
             rf"({'|'.join(starts)})(?:(?:{'|'.join(known)})\.?(?=$|\n|; |['\"])|.*)", re.DOTALL
         )
+
+    def spare_shared(self, values: JSON) -> None:
+        """Stop searching for the texts that the errors of other jobs in these values have too, as in a fan-out."""
+        others = set(self._iter_other_errors(values))
+        own = {text for text in self._own_texts if not any(text.removesuffix(".") in one for one in others)}
+        self._texts = _list_quoted_forms(own)
+
+    def _iter_other_errors(self, value: JSON) -> Iterator[str]:
+        match value:
+            case {"job_id": int(job_id), "errors": errors, "max_attempts": _} if job_id not in self._ids:
+                yield from list_texts(errors)
+            case str():
+                _, *parts = _ANY_INTRODUCTION.split(value)
+                for job_id, text in zip(parts[::2], parts[1::2], strict=True):
+                    if int(job_id) not in self._ids:
+                        yield text.partition("\n")[0]
+            case dict() | list():
+                for item in value.values() if isinstance(value, dict) else value:
+                    yield from self._iter_other_errors(item)
 
     def may_be_in(self, data: bytes) -> bool:
         return any(clue.encode() in data for clue in self.clues)

@@ -207,6 +207,26 @@ def test_errors_of_other_children_stay():
         assert "No mailbox for Bob C" in last_error(parent)
 
 
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_equal_error_of_another_child_stays_until_that_child_is_erased(is_caught):
+    def main(ctx):
+        results = ctx.map_children("greet", greet, [{"name": "Ada B"}] * 2, return_exceptions=is_caught)
+        return list(map(get_message, results))
+
+    parent = start(main, max_attempts=1)
+    first, second = client.list_jobs(kind="erased.greet")
+    first.erase_payload()
+    if is_caught:
+        assert parent.refresh().result(timeout=0) == ["No mailbox for Ada B."] * 2
+    else:
+        assert f"{first.id} (erased.greet) failed on attempt 1 of 1: $erased" in last_error(parent)
+        assert f"{second.id} (erased.greet) failed on attempt 1 of 1: ValueError: No mail" in last_error(
+            parent
+        )
+    second.erase_payload()
+    assert "No mailbox" not in read_all(parent.id)
+
+
 def test_shortened_traceback_does_not_keep_the_end_of_a_message():
     names = [f"{letter * 1500} {letter}@example.org" for letter in "abcd"]
     parent = start(lambda ctx: ctx.map_children("greet", greet, [{"name": name} for name in names]))
