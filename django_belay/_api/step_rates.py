@@ -2,36 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
-from datetime import datetime
-from typing import TYPE_CHECKING
-
 from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.parsing import hint_for
-from django_belay.records.step_limits import StepLimit, get_pause_prefix, get_signatures
-from django_belay.storage.base import QueueStats
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
-
-
-def add_unwoken_jobs(stats: Sequence[QueueStats], storage: Storage, now: datetime) -> list[QueueStats]:
-    """Count the jobs that a step's rate limit has room for as due, although no worker has woken them."""
-    by_queue, rates = {one.queue: one for one in stats}, conf.get().rates
-    unwoken = storage.count_unwoken_jobs(get_signatures(rates), now=now) if rates else []
-    for queue, state, count, since in unwoken:
-        one = by_queue.get(queue) or QueueStats(queue=queue)
-        by_queue[queue] = replace(
-            one,
-            ready=one.ready + count,
-            scheduled=max(one.scheduled - count, 0) if state == "ready" else one.scheduled,
-            awaiting=max(one.awaiting - count, 0) if state == "awaiting" else one.awaiting,
-            oldest_ready_at=min(since, one.oldest_ready_at or since),
-        )
-    return list(by_queue.values())
+from django_belay.records.step_limits import StepLimit, get_pause_prefix
 
 
 def check_name(name: str) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_belay import conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
-from django_belay._api.step_rates import add_unwoken_jobs
+from django_belay._api.queue_stats import add_unwoken_jobs
 from django_belay._api.timezones import to_utc
 from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
