@@ -395,14 +395,19 @@ def test_key_that_an_earlier_release_recorded_needs_review(monkeypatch):
 
 
 def test_code_that_handles_the_failure_finishes_a_job_that_needs_review():
+    def skips_failure(ctx):
+        with contextlib.suppress(KeyError):
+            ctx.step("optional", lambda: {}["missing"])
+
     def handles(ctx):
+        skips_failure(ctx)
         try:
             ship()
         except ConnectionError:
             pay_out()
             ship()
 
-    handle = run(paid(UNSAFE["key"]))
+    handle = run(paid(lambda ctx: (skips_failure(ctx), UNSAFE["key"](ctx))))
     deploy(paid(handles))
     assert (repair(handle), done) == ("succeeded", ["start", "pay", "ship", "end"])
 

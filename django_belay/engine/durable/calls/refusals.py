@@ -76,7 +76,7 @@ class Refusals:
         self, calls: Calls, action: str, sequence: CallSequence, runner: object, *, is_named: bool = False
     ) -> None:
         """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
-        if self._has_needed_review:
+        if self._has_needed_review and not is_named:  # A ctx.step() that has failed runs in every replay.
             self._check_reviewed(calls, action, sequence)
         if not self._checks_guards or self._is_exempt(calls):
             return
