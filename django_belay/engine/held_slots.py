@@ -7,6 +7,7 @@ parks them all, because its replacement cannot.
 A wait for a rate limit can go on indefinitely. Its run therefore also parks if it has the only slot, or if its other steps
 are running. That is costly, so it happens only for a due job that *outranks* the run. A job with a higher priority does.
 In a fair queue, so does a job with the same priority, once the run has had its turn.
+Jobs that a line has woken still pass an only slot to the one whose ticket comes first.
 
 As with any wait in place, a run also parks if another job is waiting for its database connection.
 """
@@ -39,6 +40,7 @@ class Hold(NamedTuple):
         is_for_limit: Whether it waits for a rate limit, rather than for a backoff.
         is_working: Whether other steps of the job are running in the slot.
         has_turn: Whether the run has calls left in its tenant's turn, which is as long as a grant.
+        is_behind: Whether it was woken, and now waits behind another ticket, whose job may need this slot.
     """
 
     can_park: bool
@@ -47,6 +49,7 @@ class Hold(NamedTuple):
     is_for_limit: bool = False
     is_working: bool = False
     has_turn: bool = False
+    is_behind: bool = False
 
     @property
     def rank(self) -> tuple[bool, bool, int, datetime]:
@@ -125,7 +128,8 @@ class HeldSlots:
             return None
         first = max(runs, key=lambda run: held[run].rank)
         hold = held[first]
-        return Excess(first, hold, is_within_half or hold.is_working) if hold.can_park else None
+        needs_rank = hold.is_working or (is_within_half and not hold.is_behind)
+        return Excess(first, hold, needs_rank) if hold.can_park else None
 
     def free_scarce_resource(self) -> None:
         """Park the first of the runs whose connection another job is waiting for."""

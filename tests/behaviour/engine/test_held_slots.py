@@ -185,6 +185,13 @@ def test_only_slot_is_given_up_by_a_wait_for_a_limit_but_not_by_a_backoff(clock,
     assert (bool(slots.find_excess(1)), slots.find_excess(2)) == (is_for_limit, None)
 
 
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_only_slot_is_passed_to_a_job_whose_ticket_comes_first(clock, is_behind):
+    slots = HeldSlots()
+    slots.set_held(Mock(), Hold(True, 0, clock.now(), is_for_limit=True, is_behind=is_behind))
+    assert slots.find_excess(1).needs_rank != is_behind
+
+
 FAIR = Limits(partition=Partition(column="input", key="tenant"), fair=True)
 
 

@@ -92,6 +92,7 @@ class Site:
         self._active_at: defaultdict[str, float] = defaultdict(
             float
         )  # A queue's last outage or end of a run.
+        self._other_ends_at = 0.0
         self._is_over = False
         self._bench = Workbench(storage, loop)  # type: ignore[arg-type]
         self._define_jobs()
@@ -173,7 +174,10 @@ class Site:
             while not self._connect():
                 loop.sleep(0.02)
             own = mix.queues[0]  # A job gets a slot, and then waits behind the others that lack a connection.
-            loop.sleep(mix.other_s * own.usable_slots / (own.slots - own.usable_slots + 1))
+            gap_s = mix.other_s / (own.slots - own.usable_slots + 1)
+            # If these jobs all ended at once, no slot would be free in between.
+            self._other_ends_at = max(self._other_ends_at, loop.time()) + gap_s
+            loop.sleep(self._other_ends_at - loop.time())
             self._add_other(queue)
 
         for kind, function in ("single", in_a_loop), ("loop", in_a_loop), ("gather", in_a_gather):

@@ -259,6 +259,7 @@ class Throttle:
             is_for_limit=True,
             is_working=self._has_other_running_steps(),
             has_turn=usage.served < self._count_grant_units(),
+            is_behind=usage.has_grant and refusal.ahead > 0,
         )
         until = now + (SEARCH_INTERVAL if hold.is_working else RENEWAL)  # Those steps may soon finish.
         return StepWait(self._attempt, min(refusal.find_room(self._limit, 1, now), until), hold)
