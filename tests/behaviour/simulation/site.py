@@ -20,8 +20,8 @@ from tests.behaviour.simulation.worker import Worker
 from tests.behaviour.workbench import Workbench
 
 URGENT = -10
-#: A woken job that hasn't started is late after this and a period, at the latest.
-LATE_S = 2
+#: A queue's woken jobs are late after a period and this: two seconds for each of the two levels of a priority.
+LATE_S = 4
 
 
 @dataclass
