@@ -33,11 +33,11 @@ from django_belay.contract.outcome import (
 from django_belay.engine.outcomes import (
     PERMANENT_ERRORS,
     default_delay,
-    delay_after,
     is_call_failure,
     is_excluded_by_retry_on,
     is_final,
     list_leaves,
+    plan_retry,
     primary_exception,
 )
 from django_belay.engine.run import Halt
@@ -113,6 +113,8 @@ def classify_failure(
     failure: Failed,
     error: BaseException | None = None,
     known: Records | None = None,
+    *,
+    has_advanced: bool = False,
 ) -> Failed | Frozen | Retried:
     """Return the outcome to store for a job that would fail without ``FREEZE_ON_ERROR``. This may block.
 
@@ -120,6 +122,7 @@ def classify_failure(
         definition: The job's, unless this process doesn't know its kind.
         error: The exception that ended its run, if there was one.
         known: The records that the run had in memory, if any. They can save reading the history.
+        has_advanced: Whether a step has finished since the job's last failure.
     """
     if not may_apply(services, job.kind, definition, may_be_child=job.parent_id is not None):
         return failure
@@ -133,7 +136,9 @@ def classify_failure(
         is_decided = error is not None and is_decision(error, options, child_ids)
     if is_decided:
         return failure if job.parent_id is None else Failed(error={**failure.error, DECISION: True})
-    retry = None if undone else _find_retry(services, job, options, failure, error, records or {})
+    retry = (
+        None if undone else _find_retry(services, job, options, failure, error, records or {}, has_advanced)
+    )
     if retry:
         return retry
     if error is not None and _needs_review(error, child_ids):
@@ -224,6 +229,7 @@ def _find_retry(
     failure: Failed,
     error: BaseException | None,
     records: Records,
+    has_advanced: bool,
 ) -> Retried | None:
     """Return another attempt for a job that has resumed, if only its ``max_attempts`` prevents one."""
     record = unfreezing.find_record(records)
@@ -235,12 +241,14 @@ def _find_retry(
     if error is None:
         if failure.error["error"] != _LEASE_EXPIRED or anew.attempt >= allowed:
             return None
-        delay = default_delay(anew.attempt)
-    elif isinstance(primary_exception(error), Halt) or is_final(error, anew, options):
+        return Retried(ready_at=now + default_delay(anew.attempt), error=failure.error, adds_attempt=True)
+    if isinstance(primary_exception(error), Halt) or is_final(error, anew, options):
         return None
-    else:
-        delay = delay_after(error, options.backoff or services.options.backoff, anew, now=now)
-    return Retried(ready_at=now + delay, error=failure.error, adds_attempt=True)
+    backoff, skips = options.backoff or services.options.backoff, services.skips_backoffs
+    retry = plan_retry(
+        error, failure.error, backoff, anew, now=now, has_advanced=has_advanced, skips_backoffs=skips
+    )
+    return replace(retry, adds_attempt=True)
 
 
 def _describe(entry: Mapping[str, JSON], error: BaseException | None, child_ids: Container[int]) -> str:

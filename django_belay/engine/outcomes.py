@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -157,11 +157,30 @@ def _classify(
     is_free = is_retry_free and is_only_retry_after(error)  # Middleware may have replaced the error.
     if not is_free and is_final(error, job, options):
         return Failed(error=entry)
-    earlier = 0 if has_advanced else count_zero_delays(job)
+    backoff = options.backoff or default_backoff
+    retry = plan_retry(
+        error, entry, backoff, job, now=now, has_advanced=has_advanced, skips_backoffs=skips_backoffs
+    )
+    return Snoozed(until=retry.ready_at) if is_free else retry
+
+
+def plan_retry(
+    error: BaseException,
+    entry: Mapping[str, JSON],
+    backoff: Backoff | None,
+    job: Job,
+    *,
+    now: datetime,
+    has_advanced: bool,
+    skips_backoffs: bool,
+) -> Retried:
+    """Return a job's next attempt after ``error``. Its error entry counts the zero delays in a row."""
+    earlier, counted = 0 if has_advanced else count_zero_delays(job), dict(entry)
     if not skips_backoffs and has_zero_delay(error, job, now=now):
-        entry[ZERO_DELAYS] = earlier + 1
-    delay = delay_after(error, options.backoff or default_backoff, job, now=now, zero_delays=earlier)
-    return Snoozed(until=now + delay) if is_free else Retried(ready_at=now + delay, error=entry)
+        counted[ZERO_DELAYS] = earlier + 1
+    return Retried(
+        ready_at=now + delay_after(error, backoff, job, now=now, zero_delays=earlier), error=counted
+    )
 
 
 def primary_exception(error: BaseException) -> BaseException:

@@ -173,7 +173,15 @@ class Finisher:
         job, outcome = result.run.job, self._outcome(result)
         if type(outcome) is Failed:
             definition = result.run.definition
-            outcome = classify_failure(self._services, job, definition, outcome, result.error, result.records)
+            outcome = classify_failure(
+                self._services,
+                job,
+                definition,
+                outcome,
+                result.error,
+                result.records,
+                has_advanced=result.run.has_advanced,
+            )
         self._services.rollups.count_run(result.run, outcome, duration_s)
         if isinstance(outcome, (Retried, Failed, Frozen)):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)

@@ -8,7 +8,7 @@ from django_belay import conf, get_job, step
 from django_belay.engine.services import Services
 from django_belay.exceptions import RetryAfter
 from django_belay.testing import drain, override_belay
-from tests.integration.api import programs
+from tests.integration.api import accidents, programs
 from tests.integration.api.programs import deploy
 
 clock = programs.clock
@@ -91,3 +91,14 @@ def test_finished_step_starts_the_count_again(clock, as_in_a_worker, max_attempt
     first, second, third = (service.list_gaps() for service in services)
     assert (first, second, third[0]) == ([0, 1, 2], [0], 0)
     assert third[1] <= 1
+
+
+def test_zero_delays_back_off_after_an_unfreeze(clock, as_in_a_worker):
+    service = Service(*[0] * 7)
+    handle = deploy(
+        lambda: [accidents.charge(), service.request()], max_attempts=4, freeze_on_error=True
+    ).enqueue()
+    drain(with_scheduled=True)
+    handle.unfreeze()
+    drain(with_scheduled=True)
+    assert service.list_gaps() == [0, 1, 2, 0, 0, 1, 2]
