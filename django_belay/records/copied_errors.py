@@ -3,26 +3,38 @@
 The rule depends on where a value is stored:
 
 - An error that an ancestor raised may quote the child's in any form, so it loses its message and its traceback.
-- Every other value belongs to the application, and loses only the copies that ``error_copies.py`` finds in it.
+- Its log and its recorded failures lose the copies and the quotes that ``error_copies.py`` finds in them.
+- Every other value belongs to the application, and loses only the copies. A quote stays, because it may be the
+  application's own constant, which a retry would read. A warning names the ancestor that has one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import is_terminal
+from django_belay.records.cleanup import ERROR
 from django_belay.records.error_copies import Copies, Failure, erase_entries, list_failures, list_texts
 from django_belay.records.messages import get_first_id
-from django_belay.records.reserved import LOG_SIGNAL, SPAWN, STATE_SIGNAL, STEP_ERRORS
+from django_belay.records.reserved import (
+    AGAIN,
+    CHILD_FAILURES,
+    FAILED,
+    LOG_SIGNAL,
+    RETRY,
+    STATE_SIGNAL,
+    STEP_ERRORS,
+)
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 
 #: The signals in which a job describes itself. Others were sent to it, and a replay may read them.
 SIGNALS: Final = (LOG_SIGNAL, STATE_SIGNAL, STEP_ERRORS)
+_FAILURES: Final = (AGAIN, CHILD_FAILURES, ERROR, FAILED, RETRY)
 
 
 class Data(NamedTuple):
@@ -45,6 +57,16 @@ class Data(NamedTuple):
     @property
     def is_errors(self) -> bool:
         return self.place == "errors" or (self.place, self.name) == ("signal", STEP_ERRORS)
+
+    @property
+    def is_diagnostic(self) -> bool:
+        """Whether the engine wrote the value to describe errors."""
+        is_failure = self.place == "step" and self.name.startswith(_FAILURES)
+        return self.is_errors or is_failure or (self.place, self.name) == ("signal", LOG_SIGNAL)
+
+    def erase(self, copies: Copies) -> JSON:
+        value = erase_entries(self.value) if self.is_errors else self.value
+        return copies.erase(value, with_quotes=self.is_diagnostic)
 
 
 #: Returns a job's steps in the order of recording, its events and its ``SIGNALS``. It may omit a step or an event
@@ -91,18 +113,13 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
     copies, after_erasure = Copies([*lineage, *recorded]), Copies([*without_errors, *recorded])
     candidates = list(list_data(copies))
     copies.spare_shared([data.value for _, data in candidates])
-    ids = {pk for failure in lineage for pk in failure.ids}
     unfinished = next((job for job in ancestors if not is_terminal(job.state)), None)
-    spawners: set[int] = set()
     erase_later: set[int] = set()
+    quoting: set[int] = set()
     for job, data in candidates:
-        if _is_spawn(data, ids):
-            spawners.add(job.id)
-        # A step that ran before the spawn cannot have a copy. It may have the message's source, such as an address.
-        is_earlier = data.place == "step" and job.id not in spawners
-        value = (by_id if is_earlier else copies).erase(
-            erase_entries(data.value) if data.is_errors else data.value
-        )
+        value = data.erase(copies)
+        if copies.is_quoted_in(value):
+            quoting.add(job.id)
         if value == data.value:
             continue
         if not data.is_encoded:
@@ -112,7 +129,12 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
         else:
             # A second erasure of the child finds only the messages that an ancestor has recorded. If those
             # are not enough, the ancestor itself must be erased.
-            erase_later.add(links[0].id if after_erasure.erase(data.value) == value else job.id)
+            erase_later.add(links[0].id if data.erase(after_erasure) == value else job.id)
+    for job_id in sorted(quoting):
+        message = (
+            "The data of job %s has the text of an error of job %s. If that is a copy, erase job %s too."
+        )
+        logger.warning(message, job_id, links[0].id, job_id)
     if unfinished and erase_later:
         advice = [f"erase job {pk}{' again' if pk in child.ids else ''}" for pk in sorted(erase_later)]
         logger.warning(
@@ -122,8 +144,3 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
             unfinished.id,
             " and ".join(advice).capitalize(),
         )
-
-
-def _is_spawn(data: Data, ids: Collection[int]) -> bool:
-    is_spawn = data.place == "step" and data.name.startswith(SPAWN) and isinstance(data.value, list)
-    return is_spawn and any(pk in data.value for pk in ids)

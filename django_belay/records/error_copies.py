@@ -1,7 +1,7 @@
 """Find and replace the copies of jobs' errors in a JSON value.
 
-A copy is a recorded outcome or ``JobError`` with the job's ID, a message that introduces the error with the job's ID
-and kind, or the text of one of the job's error entries, unless another job's error has the same text.
+A copy is a recorded outcome or ``JobError`` with the job's ID, one of its error entries, or a message that introduces the
+error with the job's ID and kind. A *quote* is only the text of an entry, unless another job's error has the same text.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from django_belay.contract.doom import DOOMED
@@ -100,6 +101,7 @@ class Copies:
     def __init__(self, failures: Sequence[Failure], *, cuts_shortened: bool = True) -> None:
         self._erased_ids = failures[0].ids
         self._cuts_shortened = cuts_shortened
+        self._entries = [entry for failure in failures for entry in _list_entries(failure.errors)]
         self._ids = {pk for failure in failures for pk in failure.ids}
         texts: set[str] = set()
         endings = {ERASED_MARKER}
@@ -136,8 +138,8 @@ class Copies:
                 yield from list_texts(errors)
             case str():
                 _, *parts = _ANY_INTRODUCTION.split(value)
-                for job_id, text in zip(parts[::2], parts[1::2], strict=True):
-                    if int(job_id) not in self._ids:
+                for digits, text in zip(parts[::2], parts[1::2], strict=True):
+                    if int(digits) not in self._ids:
                         yield text.partition("\n")[0]
             case dict() | list():
                 for item in value.values() if isinstance(value, dict) else value:
@@ -146,15 +148,22 @@ class Copies:
     def may_be_in(self, data: bytes) -> bool:
         return any(clue.encode() in data for clue in self.clues)
 
-    def erase(self, value: JSON) -> JSON:
-        """Return a value with a marker in place of each copy."""
+    def is_quoted_in(self, value: JSON) -> bool:
+        data = json.dumps(value, default=str)
+        return any(json.dumps(text)[1:-1] in data for text in self._texts)
+
+    def erase(self, value: JSON, *, with_quotes: bool = False) -> JSON:
+        """Return a value with a marker in place of each copy, and optionally of each quote."""
+        erase = partial(self.erase, with_quotes=with_quotes)
         match value:
             case str():
-                return self._erase_text(value)
+                return self._erase_text(value, with_quotes)
+            case dict() if value in self._entries:
+                [value] = erase_entries([value])
             case ["str", str(quoted)] if quoted.startswith('"'):  # An attribute of a recorded exception.
                 with suppress(ValueError):
                     text = json.loads(quoted)
-                    erased = self._erase_text(text)
+                    erased = self._erase_text(text, with_quotes)
                     return value if erased == text else ["str", json.dumps(erased)]
             case {"job_id": int(job_id), "errors": [_, *_], "max_attempts": _} if job_id in self._ids:
                 is_erased = job_id in self._erased_ids  # A recorded outcome.
@@ -163,14 +172,14 @@ class Copies:
             case {"job_id": ["int", str(job_id)], "errors": list()} if job_id in map(str, self._erased_ids):
                 value = {**value, "errors": _ERASED_ATTRIBUTE}  # The attributes of a recorded JobError.
         if isinstance(value, dict):
-            return {key: self.erase(item) for key, item in value.items()}
-        return [self.erase(item) for item in value] if isinstance(value, list) else value
+            return {key: erase(item) for key, item in value.items()}
+        return list(map(erase, value)) if isinstance(value, list) else value
 
-    def _erase_text(self, text: str) -> str:
+    def _erase_text(self, text: str, with_quotes: bool) -> str:
         text = self._introduced.sub(rf"\1{ERASED_MARKER}", text)
         if self._cuts_shortened:
             text = _cut_shortened(text)
-        for known in self._texts:
+        for known in self._texts if with_quotes else ():
             text = _replace(text, known)
         return text
 

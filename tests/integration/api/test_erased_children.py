@@ -81,9 +81,9 @@ def quotes_in_its_data(ctx, name):
     except JobError as error:
         message = get_message(error)
         logger.warning("%s", f"{'Skipped. ' * 20} {message}")
-        ctx.emit({"skipped": message})
-        ctx.publish([repr(message), json.dumps(message)])
-        return [do(message), error.errors]
+        logger.warning("%r", message)
+        logger.warning("%s", json.dumps(message))
+        return error.errors
 
 
 def quotes_in_a_step(ctx, name):
@@ -116,7 +116,7 @@ def get_child(name):
 @pytest.mark.parametrize("name", ["Ada Byron", 'cancel "Ada Byron"', "é'\n" * 900 + "Ada Byron"], ids=len)
 @pytest.mark.parametrize(
     "function",
-    [fails, wraps, carries_on, has_a_grandchild, quotes_in_its_error, quotes_in_its_data, quotes_in_a_step],
+    [fails, wraps, carries_on, has_a_grandchild, quotes_in_its_error, quotes_in_its_data],
 )
 @override_belay(JOB_LOGS=True)
 def test_error_is_removed_wherever_it_was_copied(function, name):
@@ -139,7 +139,7 @@ def test_reworded_error_is_removed_from_every_ancestor():
             step(lambda: ctx.call(rewords, name))()
         except JobError as error:
             logger.exception("Skipped.")
-            return [do(get_message(error)), str(error), "Other data"]
+            return [do(str(error)), "Other data"]
 
     parent = start(main)
     assert finish(parent) == "succeeded"
@@ -149,7 +149,8 @@ def test_reworded_error_is_removed_from_every_ancestor():
     child.erase_payload()
     for pk in ids:
         assert "BYRON" not in read_all(pk).upper()
-    assert parent.refresh().result(timeout=0)[::2] == ["$erased", "Other data"]
+    copy, other = parent.refresh().result(timeout=0)
+    assert (copy.endswith(": $erased"), other) == (True, "Other data")
     [entry] = client.get(child.job.parent_id).job.errors
     assert (entry["type"], entry["error"], entry["attempt"]) == ("RuntimeError", "$erased", 1)
     assert entry["location"].endswith("in rewords")
@@ -166,9 +167,9 @@ def test_rule_does_not_depend_on_the_words_of_a_message():
     assert parent.refresh().result(timeout=0).endswith("ist gescheitert: $erased")
 
 
-@pytest.mark.parametrize(("message", "copy"), [("declined", "declined"), ("ada@example.org", "$erased")])
+@pytest.mark.parametrize(("message", "is_reported"), [("declined", False), ("insufficient_funds", True)])
 @override_belay(JOB_LOGS=True)
-def test_data_that_may_not_be_a_copy_stays(message, copy):
+def test_data_that_may_not_be_a_copy_stays(message, is_reported, caplog):
     child = programs.deploy(lambda ctx: ctx.fail(message), kind="erased.declines")
 
     def main(ctx):
@@ -176,14 +177,16 @@ def test_data_that_may_not_be_a_copy_stays(message, copy):
         logger.warning("Charging the customer.")
         with suppress(JobError):
             ctx.call(child)
-        return {"status": message, "count": 3}
+        return {"status": do(message), "count": 3}
 
     parent = start(main)
     [handle] = client.list_jobs(kind="erased.declines")
     steps = storage_for_client().storage.get_steps(parent.id)
     handle.erase_payload()
-    assert parent.refresh().result(timeout=0) == {"status": copy, "count": 3}
-    assert storage_for_client().storage.get_steps(parent.id)[0] == steps[0]
+    assert parent.refresh().result(timeout=0) == {"status": message, "count": 3}
+    now = storage_for_client().storage.get_steps(parent.id)
+    assert (now[0], now[-1]) == (steps[0], steps[-1])
+    assert (f"erase job {parent.id} too" in caplog.text) is is_reported
     assert "Charging the customer." in read_all(parent.id)
 
 
@@ -208,7 +211,7 @@ def test_errors_of_other_children_stay():
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
-def test_equal_error_of_another_child_stays_until_that_child_is_erased(is_caught):
+def test_equal_error_of_another_child_stays_until_that_child_is_erased(is_caught, caplog):
     def main(ctx):
         results = ctx.map_children("greet", greet, [{"name": "Ada B"}] * 2, return_exceptions=is_caught)
         return list(map(get_message, results))
@@ -224,7 +227,9 @@ def test_equal_error_of_another_child_stays_until_that_child_is_erased(is_caught
             parent
         )
     second.erase_payload()
-    assert "No mailbox" not in read_all(parent.id)
+    assert ("No mailbox" in read_all(parent.id), f"erase job {parent.id} too" in caplog.text) == (
+        is_caught,
+    ) * 2
 
 
 def test_shortened_traceback_does_not_keep_the_end_of_a_message():
@@ -279,10 +284,10 @@ def test_second_erasure_finds_a_quote_by_the_recorded_outcome(caplog):
     assert "Ada B" not in read_all(parent.id)
 
 
-def test_warning_names_the_parent_if_a_second_erasure_would_not_find_its_quote(caplog):
+def test_warning_names_the_parent_whose_step_has_returned_the_message(caplog):
     parent = start(lambda ctx: [quotes_in_a_step(ctx, "Ada B"), ctx.wait_signal("go")])
     get_child("Ada B").erase_payload()
-    assert f"Erase job {parent.id} once that job has finished." in caplog.text
+    assert f"erase job {parent.id} too." in caplog.text
 
 
 def test_retried_parent_reads_its_erased_records():
