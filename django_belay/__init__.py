@@ -104,14 +104,18 @@ _LAZY = {
     ],
     "workflows": ["Workflow"],
 }
+# These modules are attributes of the package without an import of their own.
+_MODULES = ("approvals", "bulk", "failures", "problems", "queues", "schedules", "workflows")
 _RENAMED = {"aget_job": "aget", "get_job": "get"}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in __all__:
+    if name not in __all__ and name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
+    if name in _MODULES:
+        return import_module(f"{__name__}.{name}")
     module = next((module for module, names in _LAZY.items() if name in names), "client")
     return getattr(import_module(f"{__name__}.{module}"), _RENAMED.get(name, name))
 

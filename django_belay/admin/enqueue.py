@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
-from uuid import uuid4
 
 from django import forms
 from django.contrib import messages
@@ -23,6 +22,7 @@ from django_belay.models import Job
 from django_belay.parsing import clean
 from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, Unique, registry
+from django_belay.utils.boundary import Real
 
 from .actions.forms import JSONTextField
 from .argument_fields import OMITTED, TIME_HELP, ArgumentField, parse_time
@@ -67,7 +67,7 @@ class OptionsForm(forms.Form):
     queue = forms.ChoiceField(label=_("Queue"), required=False)
     run_after = ParsedField(parse_time, label=_("Start time"), required=False, help_text=TIME_HELP)
     # Distinguishes a repeated submission from a second job with the same arguments.
-    token = forms.CharField(initial=uuid4, widget=forms.HiddenInput)
+    token = forms.CharField(initial=Real.uuid4, widget=forms.HiddenInput)
 
     def __init__(self, data: Any, definition: JobDefinition) -> None:
         super().__init__(data, initial={"queue": definition.options.queue})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import time
+import uuid
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -30,7 +31,7 @@ class Boundary:
 
 
 class Real:
-    """The time types and the clock, for the constants and defaults of modules that are loaded at a boundary.
+    """The values that tests replace, for the constants and defaults of modules that are loaded at a boundary.
 
     Such a module may be imported during a test in which freezegun has replaced them. freezegun later restores the
     module's variables, but not the contents of a set or a dictionary. It never replaces the attributes of a class.
@@ -39,3 +40,4 @@ class Real:
     date = datetime.date
     datetime = datetime.datetime
     monotonic = time.monotonic
+    uuid4 = uuid.uuid4  # Projects' tests often patch it.

@@ -9,7 +9,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
-from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 
@@ -42,6 +41,7 @@ from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.storage.base import Controlled, MemberState
 from django_belay.storage.base.writes import CancelWorkflow, RetryWorkflow, list_members
+from django_belay.utils.boundary import Real
 
 FIRST_POLL_S = 0.01
 LAST_POLL_S = 0.5
@@ -56,7 +56,7 @@ class Group:
 
     def __init__(self, name: str | None, id: str | None) -> None:
         prefix = "" if name is None or id is not None else f"{check_text('name', name)}-"
-        self._id = prefix + uuid4().hex if id is None else check_text("id", id)
+        self._id = prefix + Real.uuid4().hex if id is None else check_text("id", id)
         self._is_id_fixed = id is not None
 
     @property

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import datetime, gc, json, sys, types
+import datetime, gc, json, sys, types, uuid
 import django
 from django.conf import settings
 
@@ -44,6 +44,8 @@ report["storage"] = list_loaded()
 # As freezegun does.
 fakes = [type("Fake", (real,), {}) for real in (datetime.date, datetime.datetime)]
 datetime.date, datetime.datetime = fakes
+uuid.uuid4 = fake_uuid4 = lambda: None
+report["modules"] = [django_belay.schedules.__name__, django_belay.queues.__name__]
 import django_belay.management.processes.hooks
 report["worker"] = list_loaded()
 import django_belay.admin.pages
@@ -58,7 +60,7 @@ report["fakes"] = [
     f"{module}.{name}"
     for module in report["all"]
     for name, value in vars(sys.modules[f"django_belay.{module}"]).items()
-    if name != "__builtins__" and has_fake(value)
+    if name != "__builtins__" and (has_fake(value) or value is fake_uuid4)
 ]
 print(json.dumps(report))
 """
@@ -89,6 +91,10 @@ def test_worker_loads_the_engine_before_its_first_job(report: dict[str, list[str
     assert {"_api.running", "engine.durable.operations", "storage.base.writes"} <= set(report["worker"])
 
 
-def test_late_modules_keep_no_replaced_time_type(report: dict[str, list[str]]) -> None:
+def test_public_modules_are_attributes_of_the_package(report: dict[str, list[str]]) -> None:
+    assert report["modules"] == ["django_belay.schedules", "django_belay.queues"]
+
+
+def test_late_modules_keep_no_replaced_value(report: dict[str, list[str]]) -> None:
     """A constant that has one would keep it after the test that loaded its module. Use ``utils.boundary.Real``."""
     assert report["fakes"] == []

@@ -11,7 +11,6 @@ from copy import copy
 from datetime import datetime
 from itertools import chain
 from typing import Self, TypeVar
-from uuid import uuid4
 
 from django_belay.contract import names, transition
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
@@ -25,6 +24,7 @@ from django_belay.storage.postgres.signals import SignalMixin, deliver
 from django_belay.storage.postgres.sweeps import PartialSweep
 from django_belay.storage.postgres.transitions import Intent, apply_transition
 from django_belay.storage.postgres.waits import read_waits
+from django_belay.utils.boundary import Real
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
@@ -50,7 +50,7 @@ class ReconcileMixin(SignalMixin):
         view = copy(self)
         view.sweep = sweep = PartialSweep(self.session.run, previous["cursors"], now)
         yield view
-        self._last_sweep_id = uuid4().hex
+        self._last_sweep_id = Real.uuid4().hex
         self.write_signal(
             SWEEP_SCOPE, "last", {"id": self._last_sweep_id, "cursors": sweep.next_cursors}, now=now
         )

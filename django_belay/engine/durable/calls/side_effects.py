@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, NamedTuple
-from uuid import uuid4
 
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope
@@ -36,6 +35,7 @@ from django_belay.records.reserved import (
     SNOOZED,
 )
 from django_belay.records.step_history import VERSION, Header, read_value, without_until
+from django_belay.utils.boundary import Real
 
 if TYPE_CHECKING:
     from django_belay.engine.caller.sequences import CallSequence
@@ -207,7 +207,9 @@ class SideEffects:
                         unfinished = sorted(calls.named_sequences.keys() - calls.history.steps.keys())
                         value = {"unfinished": unfinished, "sends": [sequence.path, {}]}
                         header = Header(parents=sequence.parents)
-                        record = calls.defer_record(EFFECTS + uuid4().hex, header, value, error, sequence)
+                        record = calls.defer_record(
+                            EFFECTS + Real.uuid4().hex, header, value, error, sequence
+                        )
                     self._record = record
                     record.value[f"{call}:{number}"] = result
                     if is_send and number == 0:
@@ -301,4 +303,4 @@ class SideEffects:
         with self._run.engine():
             self.read_records()
             if self._results or self.has_keys:
-                self._calls.steps.record(SNOOZED + uuid4().hex, None)
+                self._calls.steps.record(SNOOZED + Real.uuid4().hex, None)
