@@ -4,8 +4,8 @@ Such a step *holds* its run's slot. While jobs are due but cannot start, at most
 rounded up. The claim loop finds out whether jobs are due, and parks one run at a time. A process that is being replaced
 parks them all, because its replacement cannot.
 
-A wait for a rate limit can go on indefinitely. Its run therefore also parks if it has the only slot, or if its other steps
-are running. That is costly, so it happens only for a due job that *outranks* the run. A job with a higher priority does.
+A wait for a rate limit can go on indefinitely. Its run therefore also parks if it has the only slot. That is costly, so
+it happens only for a due job that *outranks* the run. A job with a higher priority does.
 In a fair queue, so does a job with the same priority, once the run has had its turn.
 Jobs that a line has woken still pass an only slot to the one whose ticket comes first.
 
@@ -128,7 +128,7 @@ class HeldSlots:
             return None
         first = max(runs, key=lambda run: held[run].rank)
         hold = held[first]
-        needs_rank = hold.is_working or (is_within_half and not hold.is_behind)
+        needs_rank = is_within_half and (hold.is_working or not hold.is_behind)
         return Excess(first, hold, needs_rank) if hold.can_park else None
 
     def free_scarce_resource(self) -> None:

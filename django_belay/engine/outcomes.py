@@ -175,7 +175,8 @@ def plan_retry(
     skips_backoffs: bool,
 ) -> Retried:
     """Return a job's next attempt after ``error``. Its error entry counts the zero delays in a row."""
-    earlier, counted = 0 if has_advanced else count_zero_delays(job), dict(entry)
+    earlier = 0 if has_advanced else count_zero_delays(job)
+    counted = dict(entry)
     if not skips_backoffs and has_zero_delay(error, job, now=now):
         counted[ZERO_DELAYS] = earlier + 1
     return Retried(

@@ -518,7 +518,8 @@ class Producer:
         elif queue in self.planner.chunk_sizes and not self.planner.has_room(queue):
             # A claim from a chunk queue exceeds the free slots, and may include other kinds that were moved there.
             until = self._services.clock.now() + timedelta(seconds=THROTTLE_PAUSE_S)
-            refund_unstarted([run.job], self._services, charged_at=run.charged_at)
+            if not isinstance(run, DecidedRun):  # That one is refunded with its claim's other unstarted jobs.
+                refund_unstarted([run.job], self._services, charged_at=run.charged_at)
             self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
         else:
             self._slots.take(queue)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -13,6 +14,7 @@ from django_belay.contract.admission import Limits, Rate
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
 from django_belay.exceptions import Unavailable
+from django_belay.registry import Chunk
 from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import claim_under_limits
@@ -143,3 +145,22 @@ def test_job_that_does_not_start_leaves_its_unit_to_the_next(make_child, strict,
     job_id = worker.add(priority=1)
     worker.start()
     eventually(lambda: worker.state(job_id) == "succeeded")
+
+
+def test_expired_items_of_a_chunk_are_refunded_once_per_claim(make_child, monkeypatch) -> None:
+    def note_refunds(jobs, services, *, charged_at):
+        refunds.extend((job.id, charged_at) for job in jobs)
+
+    refunds = []
+    worker = make_child(
+        lambda items: None,
+        {"expires": 0.001, "chunk": Chunk(size=3)},
+        hooks={"wants_outcome": lambda kind: True},
+        queues={"default": QueueOptions(limit=1)},
+    )
+    monkeypatch.setattr("django_belay.engine.worker.producer.refund_unstarted", note_refunds)
+    ids = {worker.add() for _ in range(3)}
+    time.sleep(0.01)  # They expire.
+    worker.start()
+    eventually(lambda: ids == {job_id for job_id, _ in refunds} and worker.state(min(ids)) == "cancelled")
+    assert len(refunds) == len(set(refunds))

@@ -201,11 +201,12 @@ FAIR = Limits(partition=Partition(column="input", key="tenant"), fair=True)
         (1, False, Limits(), False, [-1]),
         (1, False, FAIR, True, [-1]),
         (1, False, FAIR, False, [-1, 0]),
-        (2, True, Limits(), False, [-1]),
+        (1, True, Limits(), False, [-1]),
+        (2, True, Limits(), False, [-1, 0, 1]),
         (2, False, Limits(), False, [-1, 0, 1]),
     ],
 )
-def test_only_slot_or_working_job_gives_way_only_to_one_that_outranks_it(
+def test_only_slot_goes_only_to_a_job_that_outranks_its_holder(
     make_child, slots, is_working, limits, has_turn, parks_for
 ):
     def wait():

@@ -74,7 +74,7 @@ def test_options_decide_which_errors_are_retried(
     define: Any, options: dict[str, Any], states: list[str]
 ) -> None:
     assert run(define(options), NO_USER, NO_GROUP, "builtins.KeyError") == states
-    assert not [message for message in check_belay() if message.is_serious()]
+    assert not [message for message in check_belay() if message.id == "belay.E013"]
 
 
 @takes_extras

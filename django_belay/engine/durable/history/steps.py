@@ -235,7 +235,10 @@ class Steps(StepCosts):
         return name in self.history.steps and not is_at_risk
 
     def has_advanced(self, failed_at: datetime | None, *, since_free_retry: bool) -> bool:
-        """Return whether a step that later runs will skip has finished since the last failure, or also free retry."""
+        """Return whether a step that later runs will skip has finished since the last failure.
+
+        With ``since_free_retry``, a free retry counts as a failure.
+        """
         for step in reversed(list(self.history.steps.values())):
             if since_free_retry and step.name.startswith(FREE_RETRY):
                 return False
