@@ -233,7 +233,9 @@ def test_times() -> None:
     for text, delay in (("5m", timedelta(minutes=5)), ("Now", timedelta())):
         before = datetime.now(UTC).replace(microsecond=0)
         command(f"belay_jobs reschedule {job_id} --at {text}")
-        assert before <= client.get_row(job_id).ready_at - delay <= datetime.now(UTC)
+        # The journal rounds a future time up to the next millisecond.
+        latest = datetime.now(UTC) + timedelta(milliseconds=1)
+        assert before <= client.get_row(job_id).ready_at - delay <= latest
 
 
 def test_number_is_accepted_for_a_decimal_argument() -> None:
