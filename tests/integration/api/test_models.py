@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Permission
 from django.core.management import call_command
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from django.db.models import Max
 from django.template import Context, Template
 
@@ -114,15 +114,13 @@ def test_unresolved() -> None:
 
 
 def test_unresolved_uses_its_index() -> None:
-    if Job.objects.db == "default":
-        execute("SET enable_sort = off")
-    try:
-        plan = (
-            Job.objects.unresolved().filter(finished_at__isnull=False).order_by("-finished_at")[:10].explain()
-        )
-    finally:
-        if Job.objects.db == "default":
-            execute("RESET enable_sort")
+    latest = Job.objects.unresolved().filter(finished_at__isnull=False).order_by("-finished_at")[:10]
+    with transaction.atomic():
+        if latest.db == "default":
+            execute("SET LOCAL enable_sort = off")
+            execute("DROP INDEX belay_jobs_prune_idx")  # In an empty table, either index can be cheaper.
+        plan = latest.explain()
+        transaction.set_rollback(True)
     assert "jobs_unresolved_idx" in plan
 
 
