@@ -21,6 +21,7 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
+from soak.bench.figures import print_header, print_row
 from soak.bench.peers import environments, servers
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.systems import ASYNCPG, DRIVERS
@@ -41,6 +42,20 @@ OPTIONS = {
 }
 TABLES = ("belay_jobs", "belay_steps", "belay_events", "belay_signals", "belay_rate")
 SWEEPS = 3
+DESCRIPTIONS = {
+    "plain": "Plain",
+    "limited": "Global limit",
+    "partitioned": "Partitioned, 50 tenants",
+    "fair": "Fair, 50 tenants",
+    "serial": "Serial, a key per job",
+    "serial-50-keys": "Serial, 50 keys",
+    "debounced": "Debounced, a key per job",
+    "unique": "Unique, a key per job",
+    "children": "Children of one parent",
+    "step-limit": "A step's rate limit",
+    "logs": "A log line per job",
+    "pgqueuer": "PGQueuer, plain",
+}
 
 
 @dataclass
@@ -83,7 +98,7 @@ class Bench:
             else ""
             for name, count in self._counts.items()
         ]
-        print(f"{subject.name:16}{''.join(f'{cell:>22}' for cell in cells)}", flush=True)
+        print_row(DESCRIPTIONS[subject.name], f"`{subject.name}`", *cells)
         for name, costs in held.items() if self._args.top else ():
             print(f" {name}, with the snapshot:{costs.describe(self._args.top, self._counts[name])}")
 
@@ -173,7 +188,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter
     )
     add = parser.add_argument
-    add("workloads", nargs="*", help="names from the first column of the output; the default is all")
+    add("workloads", nargs="*", help=f"any of {', '.join(DESCRIPTIONS)}; the default is all")
     add("--jobs", type=int, default=20_000, help="the jobs that pass while the snapshot is held")
     add("--backlog", type=int, default=300, help="the measured jobs that are enqueued together")
     add("--singles", type=int, default=20, help="the measured jobs that are enqueued one at a time")
@@ -181,22 +196,21 @@ def main() -> None:
     add("--top", type=int, default=0, help="the number of statements to list")
     add_postgres_option(parser)
     args = parser.parse_args()
+    names = args.workloads or list(DESCRIPTIONS)
+    if not set(names) <= set(DESCRIPTIONS):
+        parser.error(f"the workloads are {', '.join(DESCRIPTIONS)}")
     with (
         bench_site(f"belay_bench_snapshot_{os.getpid()}", OPTIONS, force=args.postgres) as dsn,
         psycopg.connect(dsn, autocommit=True) as connection,
     ):
         from soak.bench.snapshot_jobs import WORKLOADS
 
-        known = [*WORKLOADS, "pgqueuer"]
-        if not set(args.workloads) <= set(known):
-            parser.error(f"the workloads are {', '.join(known)}")
-        names = args.workloads or known
         call_command("belay_migrate", verbosity=0)  # Create the partitions' indexes.
         for table in TABLES:
             connection.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)".encode())
         bench = Bench(connection, dsn, args)
         print("Buffers normally and with the snapshot")
-        print(f"{'':16}{'per job of a backlog':>22}{'per single job':>22}{'per sweep':>22}")
+        print_header("Workload", "Name", "Per job of a backlog", "Per single job", "Per sweep")
         with belay_worker() as sweep:
             for name in filter(WORKLOADS.__contains__, names):
                 bench.report(Subject(name, "belay_jobs", "finished_at IS NULL", WORKLOADS[name], sweep))

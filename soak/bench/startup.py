@@ -21,6 +21,7 @@ from pathlib import Path
 
 import psutil
 
+from soak.bench.figures import print_header, print_row
 from soak.bench.site import ROOT, add_postgres_option, bench_site
 
 APP = "large.app"
@@ -29,10 +30,10 @@ WORKER = [*CELERY, "worker", "--without-mingle"]
 BELAY = ["-m", "django", "belay_worker", "-v0"]
 #: The commands of each system.
 SYSTEMS = {
-    "celery worker and celery beat": [WORKER, [*CELERY, "beat"]],
-    "celery worker --beat": [[*WORKER, "--beat"]],
-    "belay_worker --preload": [[*BELAY, "--preload"]],
-    "belay_worker": [BELAY],
+    "`celery worker` and `celery beat`": [WORKER, [*CELERY, "beat"]],
+    "`celery worker --beat`": [[*WORKER, "--beat"]],
+    "`belay_worker --preload`": [[*BELAY, "--preload"]],
+    "`belay_worker`": [BELAY],
 }
 FORMS_PER_MODULE = 40
 FORM = """
@@ -113,7 +114,7 @@ def measure(
 def measure_system(name: str, directory: Path, tasks: Sequence[int]) -> tuple[float, float]:
     notes = directory / "notes"
     notes.write_text("")
-    options = {"CELERY": {"APP": APP}} if name.startswith("belay") else {}
+    options = {"CELERY": {"APP": APP}} if "belay" in name else {}
     environment = {
         **os.environ,
         "PYTHONPATH": f"{ROOT}{os.pathsep}{directory}",
@@ -150,9 +151,10 @@ def main() -> None:
                 ]
             finally:
                 server.terminate()
+    print_header("Commands", "CPU time, s", "PSS, MB")
     for system, results in zip(SYSTEMS, zip(*rounds, strict=True), strict=True):
         cpu_s, megabytes = map(statistics.median, zip(*results, strict=True))
-        print(f"{system}: {cpu_s:.1f} s of CPU time, {megabytes:.0f} MB")
+        print_row(system, f"{cpu_s:.1f}", f"{megabytes:.0f}")
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ import psutil
 import psycopg
 from django.core.management import call_command
 
+from soak.bench.figures import print_header, print_row
 from soak.bench.site import add_postgres_option, bench_site, journal_site, start_worker
 from soak.bench.waiting import Meter
 
@@ -110,17 +111,17 @@ def measure(args: argparse.Namespace, dsn: str | None, stack: ExitStack) -> None
         calls, cpu_s = read_log("call")[first - 1 :], read_cpu_s() - cpu_s
     runs, count = Counter(number for number, _ in read_log("run")), max(len(calls) - 1, 1)
     use = count / max(calls[-1][1] - calls[0][1], 0.001) / args.rate
-    print(
-        f"{args.jobs} jobs of {args.tenants} tenants: {sum(runs[number] for number, _ in calls) / len(calls):.2f} "
-        f"runs per job, {use:.0%} of the allowance used"
+    storage = "PostgreSQL" if dsn else "Journal"
+    print_header("Storage", "Waiting jobs", "Runs per job", "Cost per call", "Allowance used")
+    print_row(
+        f"{storage}, with a held snapshot" if dsn and args.hold_snapshot else storage,
+        f"{args.jobs:,}",
+        f"{sum(runs[number] for number, _ in calls) / len(calls):.2f}",
+        f"{costs.buffers.total() / count:,.0f} buffers" if costs else f"{1000 * cpu_s / count:.1f} ms of CPU",
+        f"{use:.0%}",
     )
     if costs:
-        print(
-            f"per call: {costs.buffers.total() / count:.0f} buffers, {costs.calls.total() / count:.1f} statements"
-            f"{costs.describe(args.top, count)}"
-        )
-    else:
-        print(f"per call: {1000 * cpu_s / count:.1f} ms of CPU")
+        print(f"per call: {costs.calls.total() / count:.1f} statements{costs.describe(args.top, count)}")
 
 
 def main() -> None:

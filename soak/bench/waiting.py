@@ -24,6 +24,7 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
+from soak.bench.figures import print_header, print_row
 from soak.bench.large_journal import OwnerProcess
 from soak.bench.site import add_postgres_option, bench_site, journal_site, start_worker
 from soak.bench.waiting_jobs import KINDS, fill
@@ -134,7 +135,8 @@ def get_probes() -> dict[str, Callable[[], float]]:
     }
 
 
-def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> None:
+def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> dict[str, float]:
+    """Print the costs of idle workers and of each probe, and return their buffers."""
     with meter.measure() as idle:
         time.sleep(seconds)
     print(
@@ -143,6 +145,7 @@ def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> Non
         f"{idle.describe(top, seconds)}",
         flush=True,
     )
+    totals = {"Per idle second": idle.buffers.total() / seconds}
     for name, probe in get_probes().items():
         durations, samples = [], []
         for _ in range(REPEATS):
@@ -152,10 +155,15 @@ def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> Non
         least = min(samples, key=lambda costs: costs.buffers.total())  # The others may include a sweep.
         buffers = f", {least.buffers.total()} buffers{least.describe(top)}" if meter.has_statements else ""
         print(f"{name}: {1000 * statistics.median(durations):.1f} ms{buffers}", flush=True)
+        totals[name.capitalize()] = least.buffers.total()
+    return totals
 
 
-def report_rotation(meter: Meter, jobs: int, top: int) -> None:
-    """Report the mean cost of a sweep. A sweep examines neighboring jobs, so a short observation sees few kinds."""
+def report_rotation(meter: Meter, jobs: int, top: int) -> float:
+    """Print the mean cost of a sweep, and return its buffers.
+
+    A sweep examines neighboring jobs, so a short observation sees few kinds.
+    """
     from django_belay import conf, db
     from django_belay._api.run_signals import signal_hooks
     from django_belay.engine.supervisor.sweeper import Sweeper
@@ -173,6 +181,7 @@ def report_rotation(meter: Meter, jobs: int, top: int) -> None:
         f"{costs.describe(top, count)}",
         flush=True,
     )
+    return costs.buffers.total() / count
 
 
 def report_journal(owner: OwnerProcess, workers: int, seconds: float) -> None:
@@ -202,11 +211,14 @@ def filled_site(args: argparse.Namespace) -> Iterator[str]:
 
 def measure_postgres(args: argparse.Namespace) -> None:
     with filled_site(args) as dsn, psycopg.connect(dsn, autocommit=True) as connection:
-        meter = Meter(connection)
+        meter, buffers = Meter(connection), {}
         for workers in args.workers:
             with idle_workers(workers):
-                report_postgres(meter, workers, args.seconds, args.top)
-        report_rotation(meter, args.jobs, args.top)
+                buffers = report_postgres(meter, workers, args.seconds, args.top)
+        buffers["Mean of the sweeps"] = report_rotation(meter, args.jobs, args.top)
+    if meter.has_statements:
+        print_header("Waiting jobs", *buffers)
+        print_row(*(f"{value:,.0f}" for value in (args.jobs, *buffers.values())))
 
 
 def export_jobs(args: argparse.Namespace, path: Path) -> None:

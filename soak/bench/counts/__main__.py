@@ -12,13 +12,12 @@ from pathlib import Path
 
 from soak.bench.counts.measure import Counts, build_clock, measure
 from soak.bench.counts.workloads import SETTINGS_OF_1_3, WORKLOADS
+from soak.bench.figures import print_header, print_row
 from soak.bench.peers import servers
 from soak.bench.peers.deployment import Testbed
 from soak.bench.peers.environments import install, output
 from soak.bench.peers.systems import ASYNCPG, CELERY
 from soak.bench.site import ROOT
-
-HEADER = "| Workload | Instructions | Less the loop | System calls | Round trips |\n|---|---|---|---|---|"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -42,11 +41,14 @@ def parse_arguments() -> argparse.Namespace:
     return args
 
 
-def format_row(name: str, counts: Counts, baseline: Counts | None) -> str:
-    share = f"{counts.instructions - baseline.instructions:,.0f}" if baseline else ""
-    return (
-        f"| `{name}` | {counts.instructions:,.0f} | {share} | {counts.system_calls:.1f} "
-        f"| {counts.round_trips:.2f} |"
+def print_counts(name: str, counts: Counts, baseline: Counts | None) -> None:
+    print_row(
+        WORKLOADS[name].description,
+        f"`{name}`",
+        f"{round(counts.instructions, -3):,.0f}",
+        f"{round(counts.instructions - baseline.instructions, -3):,.0f}" if baseline else "",
+        f"{counts.system_calls:.1f}",
+        f"{counts.round_trips:.2f}",
     )
 
 
@@ -69,14 +71,14 @@ def main() -> None:
         output(sys.executable, "-E", "-m", "compileall", "-q", source)
         clock = build_clock(source)
         testbed = Testbed(port, Path(temporary), interpreters, python_path=f"{source}:{ROOT}")
-        print(HEADER, flush=True)
+        print_header("Workload", "Name", "Instructions", "Less the loop", "System calls", "Round trips")
         results: dict[str | None, Counts] = {}
         for name, workload in workloads.items():
             list(testbed.build_templates([workload.case]))
             for _ in range(args.runs if name in args.names else 1):
                 with testbed.deploy(workload.case) as deployment:
                     results[name] = measure(workload, deployment, clock)
-                print(format_row(name, results[name], results.get(workload.baseline)), flush=True)
+                print_counts(name, results[name], results.get(workload.baseline))
 
 
 if __name__ == "__main__":

@@ -30,6 +30,7 @@ class Workload:
         baseline: The workload that runs the same function in a loop.
     """
 
+    description: str
     case: Case
     command: str
     warm_up: int
@@ -45,30 +46,38 @@ class Workload:
         return replace(self, case=replace(self.case, system=system))
 
 
-def _drain(system: System, job: str, warm_up: int = 200, jobs: int = 200, **options: Any) -> Workload:
+def _drain(
+    description: str, system: System, job: str, warm_up: int = 200, jobs: int = 200, **options: Any
+) -> Workload:
     case = Case(system, job, backlog=warm_up + jobs + SPARE_JOBS, is_distant=True, **options)
     command = system.worker.format(concurrency=case.concurrency, processes=case.processes)
-    return Workload(case, command, warm_up, jobs, baseline="loop" if job == "orm" else None)
+    return Workload(description, case, command, warm_up, jobs, baseline="loop" if job == "orm" else None)
 
 
-def _repeat(system: System, function: str, job: str = "noop") -> Workload:
+def _repeat(description: str, system: System, function: str, job: str = "noop") -> Workload:
     case = Case(system, job, backlog=0, is_distant=True)
-    return Workload(case, f"{DRIVERS} {system.driver} {function}", warm_up=50, jobs=100)
+    return Workload(description, case, f"{DRIVERS} {system.driver} {function}", warm_up=50, jobs=100)
 
 
-_PREFORK: dict[str, Any] = {"concurrency": 1, "processes": 2, "is_persistent": True}
+_PREFORK: dict[str, Any] = {
+    "warm_up": 120,
+    "jobs": 160,
+    "concurrency": 1,
+    "processes": 2,
+    "is_persistent": True,
+}
 WORKLOADS = {
-    "loop": _repeat(BELAY, "repeat_function", "orm"),
-    "noop": _drain(BELAY, "noop"),
-    "enqueue": _repeat(BELAY, "repeat_enqueue"),
-    "orm": _drain(BELAY, "orm", jobs=100),
-    "step": _drain(BELAY, "steps", warm_up=60, jobs=40),
-    "keyed-step": _drain(BELAY, "keyed_steps", warm_up=60, jobs=40),
-    "task": _drain(BRIDGE, "orm", warm_up=120, jobs=160, **_PREFORK),
-    "delay": _repeat(BRIDGE, "repeat_enqueue"),
-    "pgqueuer-noop": _drain(ASYNCPG, "noop"),
-    "pgqueuer-enqueue": _repeat(ASYNCPG, "repeat_enqueue"),
-    "celery-noop": _drain(CELERY, "noop", warm_up=120, jobs=160, **_PREFORK),
-    "celery-task": _drain(CELERY, "orm", warm_up=120, jobs=160, **_PREFORK),
-    "celery-delay": _repeat(CELERY, "repeat_enqueue"),
+    "loop": _repeat("Function that reads and saves a row, in a loop", BELAY, "repeat_function", "orm"),
+    "orm": _drain("That function as a job", BELAY, "orm", jobs=100),
+    "task": _drain("That function as a Celery task on the bridge", BRIDGE, "orm", **_PREFORK),
+    "celery-task": _drain("That function as a task on Celery with Redis", CELERY, "orm", **_PREFORK),
+    "noop": _drain("No-op job", BELAY, "noop"),
+    "pgqueuer-noop": _drain("No-op job on PGQueuer", ASYNCPG, "noop"),
+    "celery-noop": _drain("No-op task on Celery with Redis", CELERY, "noop", **_PREFORK),
+    "step": _drain("Step, in a job with ten", BELAY, "steps", warm_up=60, jobs=40),
+    "keyed-step": _drain("Step that records its idempotency key", BELAY, "keyed_steps", warm_up=60, jobs=40),
+    "enqueue": _repeat("`enqueue()`", BELAY, "repeat_enqueue"),
+    "pgqueuer-enqueue": _repeat("`enqueue()` on PGQueuer", ASYNCPG, "repeat_enqueue"),
+    "delay": _repeat("`delay()` on the bridge", BRIDGE, "repeat_enqueue"),
+    "celery-delay": _repeat("`delay()` on Celery with Redis", CELERY, "repeat_enqueue"),
 }

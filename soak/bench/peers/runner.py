@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import os
 import platform
-import re
 import statistics
 import tempfile
 import time
@@ -18,6 +16,7 @@ from pathlib import Path
 import psutil
 import psycopg
 
+from soak.bench.figures import describe_commit, describe_processor
 from soak.bench.peers import servers
 from soak.bench.peers.deployment import DEFAULTS, Case, Testbed
 from soak.bench.peers.environments import install, output, versions
@@ -100,18 +99,14 @@ def _describe_metrics(metrics: Metrics) -> str:
 
 
 def _describe_machine(testbed: Testbed) -> dict[str, str]:
-    model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     memory = psutil.virtual_memory().total / 2**30
     filesystem = output("df", "--output=fstype", testbed.directory).split()[-1]
     with psycopg.connect(testbed.dsn()) as connection:
         major, minor = divmod(connection.info.server_version, 10_000)
-    modified = output("git", "-C", ROOT, "status", "--porcelain", "django_belay", "soak/*.py")
     return {
         "Date": date.today().isoformat(),
-        "Commit": output("git", "-C", ROOT, "rev-parse", "--short", "HEAD")
-        + (", modified" if modified else ""),
-        "Machine": f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores, {memory:.0f} GiB, "
-        f"{platform.system()}, {filesystem}",
+        "Commit": describe_commit(),
+        "Machine": f"{describe_processor()}, {memory:.0f} GiB, {platform.system()}, {filesystem}",
         "Python": output(testbed.interpreters[BELAY.name], "-V").split()[-1],
         "PostgreSQL": f"{major}.{minor}",
     }

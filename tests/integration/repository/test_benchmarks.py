@@ -53,12 +53,16 @@ def redis_server(request):
 
 @pytest.mark.usefixtures("redis_server")
 def test_startup(run):
-    assert "belay_worker: " in run("soak.bench.startup --modules 2 --tasks 2 --rounds 1")
+    assert "| `belay_worker` | " in run("soak.bench.startup --modules 2 --tasks 2 --rounds 1")
+
+
+def test_cpu(run):
+    assert "| 2 ms away | " in run("soak.bench.cpu --jobs 1000 --rounds 1")
 
 
 def test_snapshot(run):
     command = "soak.bench.snapshot fair debounced children step-limit --jobs 50 --backlog 2 --singles 1"
-    assert "step-limit " in run(command)
+    assert "| `step-limit` | " in run(command)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +80,7 @@ def test_long_jobs(run, storage):
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
 def test_step_limit(run, storage):
-    assert "per call: " in run(f"soak.bench.step_limit --jobs 100 --tenants 5 --skip 1 --storage {storage}")
+    assert " | 100 | " in run(f"soak.bench.step_limit --jobs 100 --tenants 5 --skip 1 --storage {storage}")
 
 
 def test_admin(run):

@@ -2,6 +2,7 @@
 
 import itertools
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -139,6 +140,12 @@ def repeat_enqueue() -> None:
 def repeat_function() -> None:
     for number in itertools.count():
         models.increment(number)
+
+
+def repeat_in_threads(threads: int) -> None:
+    with ThreadPoolExecutor(threads) as pool:
+        for start in itertools.count(step=probe.BATCH):
+            list(pool.map(models.increment, range(start, start + probe.BATCH)))
 
 
 def time_calls(jobs: int, count: int) -> list[float]:
