@@ -62,7 +62,7 @@ def main() -> None:
     with servers.postgres(None) as port, tempfile.TemporaryDirectory(prefix="belay-cpu-") as directory:
         testbed = Testbed(port, Path(directory), {BELAY.name: Path(sys.executable)})
         list(testbed.build_templates([local]))
-        print_header("PostgreSQL", "Thread pool, ms", "Job, ms", "Multiple")
+        print_header("PostgreSQL", "Thread pool, ms", "Job, ms", "Ratio")
         for case in (local, replace(local, is_distant=True)):
             report(testbed, case, args.rounds)
 

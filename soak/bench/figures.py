@@ -1,7 +1,4 @@
-"""Run benchmarks, and write their tables to docs/internals/benchmarks.md.
-
-The PostgreSQL server in DATABASE_URL must preload pg_stat_statements.
-"""
+"""Run benchmarks, and write their tables to docs/internals/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -34,6 +31,8 @@ TABLES = {
     ],
     "snapshot": ["snapshot"],
 }
+#: The tables whose benchmarks start their own PostgreSQL server.
+OWN_SERVER = {"counts", "cpu"}
 
 
 def print_row(*cells: str) -> None:
@@ -83,12 +82,14 @@ def run(commands: Iterable[str]) -> Iterator[str]:
             sys.exit(f"soak.bench.{command} failed, so its table is unchanged.")
 
 
-def has_statement_statistics() -> bool:
-    if not (dsn := os.environ.get("DATABASE_URL")):
-        return False
-    with psycopg.connect(dsn) as connection:
-        [(libraries,)] = connection.execute("SHOW shared_preload_libraries")
-    return "pg_stat_statements" in libraries
+def describe_server() -> str:
+    """Return the version of the benchmarks' server. Exit unless it preloads pg_stat_statements."""
+    if dsn := os.environ.get("BELAY_TEST_DATABASE_URL") or os.environ.get("DATABASE_URL"):
+        with psycopg.connect(dsn) as connection:
+            [(libraries,)] = connection.execute("SHOW shared_preload_libraries")
+            if "pg_stat_statements" in libraries:
+                return f"PostgreSQL {connection.info.server_version // 10_000}"
+    sys.exit("Set DATABASE_URL to a server that preloads pg_stat_statements.")
 
 
 def main() -> None:
@@ -99,11 +100,10 @@ def main() -> None:
     names = parser.parse_args().names or list(TABLES)
     if unknown := [name for name in names if name not in TABLES]:
         parser.error(f"Unknown tables: {', '.join(unknown)}.")
-    if not has_statement_statistics():
-        parser.error("Set DATABASE_URL to a server that preloads pg_stat_statements.")
-    setup = f"Commit {describe_commit()}; Python {platform.python_version()}; {describe_processor()}."
-    for name in names:
-        figures = f"\n{join_tables(run(TABLES[name]))}\n{setup}\n"
+    servers = {name: "embedded PostgreSQL" if name in OWN_SERVER else describe_server() for name in names}
+    setup = f"Commit {describe_commit()}; {describe_processor()}; Python {platform.python_version()}"
+    for name, server in servers.items():
+        figures = f"\n{join_tables(run(TABLES[name]))}\n{setup}; {server}.\n"
         page = replace_figures(PAGE.read_text(encoding="utf-8"), f"soak.bench.figures: {name}", figures)
         PAGE.write_text(page, encoding="utf-8")
 

@@ -71,7 +71,7 @@ def main() -> None:
         output(sys.executable, "-E", "-m", "compileall", "-q", source)
         clock = build_clock(source)
         testbed = Testbed(port, Path(temporary), interpreters, python_path=f"{source}:{ROOT}")
-        print_header("Workload", "Name", "Instructions", "Less the loop", "System calls", "Round trips")
+        print_header("Workload", "Name", "Instructions", "Queue's share", "System calls", "Round trips")
         results: dict[str | None, Counts] = {}
         for name, workload in workloads.items():
             list(testbed.build_templates([workload.case]))
