@@ -226,6 +226,9 @@ def list_handled() -> list[BaseException]:
 
 
 def get_caller() -> object:
-    """Return the running asyncio task or, outside an event loop, the thread."""
+    """Return the running asyncio task or, outside an event loop, the thread.
+
+    Return ``None`` if a loop is running without a task, as under Playwright's synchronous API.
+    """
     loop = find_running_loop()
     return threading.current_thread() if loop is None else asyncio.current_task(loop)

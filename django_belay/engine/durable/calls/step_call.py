@@ -185,7 +185,8 @@ class StepCall:
     def _start(self) -> None:
         self._outer.batch = 0
         # A task keeps its exception, and so the frames that hold this call. A strong reference would be a cycle.
-        self._key.get_runner = ref(get_caller())
+        if (runner := get_caller()) is not None:
+            self._key.get_runner = ref(runner)
 
     def run(self, function: Callable[[], Any]) -> Any:
         self._start()
