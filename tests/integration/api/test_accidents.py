@@ -323,6 +323,7 @@ def test_drain_raises_the_error_only_if_asked():
     assert handle.refresh().state == "paused"
 
 
+@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_on_the_last_attempt_freezes_the_job(clock):
     handle = run(crashes)
     let_leases_expire(clock)
@@ -334,6 +335,7 @@ def test_crash_on_the_last_attempt_freezes_the_job(clock):
     assert (repair(handle), done) == ("succeeded", ["charge"])
 
 
+@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_of_a_job_with_nothing_to_undo_fails_it(clock):
     def function(ctx):
         raise LeaseLost
@@ -347,6 +349,7 @@ def test_crash_of_a_job_with_nothing_to_undo_fails_it(clock):
     ("setting", "option", "state"),
     [(True, None, "paused"), (False, True, "paused"), (True, False, "failed"), (False, None, "failed")],
 )
+@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_sweeper_that_does_not_know_the_kind_follows_the_jobs_option(clock, setting, option, state):
     with override_belay(FREEZE_ON_ERROR=setting):
         handle = run(crashes, max_attempts=1, freeze_on_error=option)

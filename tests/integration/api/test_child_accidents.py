@@ -172,6 +172,7 @@ def test_child_whose_work_was_undone_is_not_retried(caplog):
     assert "could not retry its child job" in caplog.text
 
 
+@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_child_that_lost_its_worker_is_retried(clock):
     def crashes():
         if down:

@@ -466,6 +466,7 @@ def test_mismatch_after_a_kept_value_gets_advice():
     assert "primary key" in reported()
 
 
+@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_kept_value_is_reported_after_a_crash(clock):
     @step
     def ship(sale):
