@@ -89,8 +89,10 @@ def test_short_statements_share_one_connection(small_plan, project, monkeypatch)
 def test_supervisor_listens_on_its_only_connection(small_plan, project, monkeypatch):
     params = small_plan("ROLE", 1)
     monkeypatch.setattr(postgres, "connection_source", lambda alias: params)
+    # If a statement waits for a slow connection, the pool tries to open another and then replaces the first.
+    monkeypatch.setattr(own_pool, "STALL_S", 60)
     with postgres.storage_for_supervisor() as storage, project.connect() as admin:
-        storage.read_clock()
+        postgres._storage_session._pool.wait()
         with closing(storage.listener()) as listener:
             for _ in range(2):
                 eventually(lambda: listener.wait(0) is None)
