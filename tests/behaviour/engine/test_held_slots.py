@@ -238,7 +238,9 @@ def test_only_slot_goes_only_to_a_job_that_outranks_its_holder(
 
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_hold_tells_whether_other_steps_are_running(make_child, is_nested):
-    fetch = step(name="fetch", rate="crm", wait_in_place=6000)(asyncio.sleep)
+    @step(rate="crm", wait_in_place=6000)
+    async def fetch(delay):
+        await asyncio.sleep(delay)
 
     async def fetch_twice():
         await fetch(0)
