@@ -247,7 +247,7 @@ PROTECTIONS: Final = (
     Protection(
         "accident model: no key before an unanswered call",
         "engine/durable/calls/call_key.py",
-        "        if self.is_in_function:\n",
+        "        if self.is_in_function and self._may_replace_call():\n",
         "        if False:\n",
         "tests/integration/api/test_recovery_model.py::test_only_a_decision_undoes_work[93]",
     ),
@@ -282,7 +282,7 @@ PROTECTIONS: Final = (
     Protection(
         "paid twice: no key before an unanswered call",
         "engine/durable/calls/call_key.py",
-        "        if self.is_in_function:\n",
+        "        if self.is_in_function and self._may_replace_call():\n",
         "        if False:\n",
         "tests/integration/api/test_repeated_work.py::TestUnanswered::test_job_freezes_until_the_change_is_reverted[renamed-False]",
     ),

@@ -37,7 +37,8 @@ class ErrorSet:
 
     def __init__(self, errors: Iterable[BaseException] = ()) -> None:
         self._entries: dict[int, tuple[int, ref[Any]]] = {}
-        self.add(*errors)
+        for error in errors:
+            self.add(error)
 
     def __contains__(self, error: BaseException) -> bool:
         entry = self._entries.get(id(error))  # The ID may be that of an exception that has been freed.

@@ -72,7 +72,7 @@ class CallKey:
         return keys.format_key(self._attempt.job, self.record.key_name)
 
     def _note_read(self) -> None:
-        if self.is_in_function:
+        if self.is_in_function and self._may_replace_call():
             self.refuse_if_withheld(f"asked for the idempotency key of step {self._name!r}")
         self._unused_record = None
         self._check_lost()

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import cached_property
-from itertools import chain, count
 from weakref import ref
 
 from django_belay.contract.job import Job, Step
@@ -163,8 +162,10 @@ class Keys:
             if earlier and self._by_key[earlier.key_name].call == call:
                 key_name = earlier.key_name
             else:
-                names = chain([call], (f"{call}~{number}" for number in count(2)))
-                key_name = next(name for name in names if name not in self._by_key)
+                key_name, number = call, 1
+                while key_name in self._by_key:
+                    number += 1
+                    key_name = f"{call}~{number}"
             record = KeyRecord(call, key_name, path, digest)
             self._hold(record)
             return record
@@ -202,11 +203,12 @@ class Keys:
             self._write(record.call, {UNUSED_FIELD: name}, parents)
 
     def _write(self, call: str, value: object, parents: tuple[str, ...]) -> str:
-        steps, names = self._steps, (f"{CALL_KEY}{call}:{number}" for number in count(1))
+        steps, header, number = self._steps, Header(parents=parents), 0
         while True:
-            name = next(name for name in names if name not in steps.history.steps)
+            number += 1
+            name = f"{CALL_KEY}{call}:{number}"
             # A run that has lost its lease may have written another value under this name.
-            if steps.record_in_step(name, Header(parents=parents), value) == value:
+            if name not in steps.history.steps and steps.record_in_step(name, header, value) == value:
                 return name
 
 

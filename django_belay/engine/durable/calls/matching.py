@@ -176,10 +176,11 @@ class Calls:
 
     @property
     def keys(self) -> Keys:
-        with self.numbering_lock:
-            if self._keys is None:
-                self._keys = Keys(self.steps)
-            return self._keys
+        if self._keys is None:
+            with self.numbering_lock:
+                if self._keys is None:
+                    self._keys = Keys(self.steps)
+        return self._keys
 
     @property
     def refusals(self) -> Refusals:
