@@ -23,7 +23,7 @@ def pay():
     fail_once()
 
 
-def test_steps_run_once_and_keep_their_key(monkeypatch):
+def test_steps_run_and_a_retry_keeps_its_key(monkeypatch):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
 
     def main():
