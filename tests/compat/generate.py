@@ -112,6 +112,12 @@ ENQUEUE = """
 
     from clinic.jobs import *
     visit.using(unique="visit").enqueue()
+
+    from garage.jobs import *
+    for name in ("unfrozen", "cancelled"):
+        repair.using(unique=f"garage {name}").enqueue(name)
+    overhaul.using(unique="garage overhaul").enqueue()
+    outsource.using(unique="garage outsource").enqueue()
 """
 ENQUEUE_OUTBOX_TARGETS = """
     from depot.jobs import *
@@ -188,6 +194,8 @@ INTERVENE = """
     assert client.find("hotel rescheduled").reschedule(timedelta(hours=1)).done
     stored["hotel.restored"].signal("weigh")
     stored["clinic.visit"].signal("results", version())
+    for name in ("unfrozen", "overhaul", "outsource"):  # They fail again.
+        assert client.unfreeze(client.find(f"garage {name}").id).done
     assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
     for _ in range(2):
         recount.enqueue()
@@ -212,6 +220,7 @@ RECORDS = """
     $abort:call:@undo: $abort:withdrawn:@undo: $cleanup:replaced $cleanup:resumed: $sharing:fork: $sharing:follows:
     $sharing:waited $sharing:unheld $stopped $saved: $throttled: $rate_line $pause: $free_retry $retrying
     $sharing:blocked: $step_errors $rescheduled $log $rate_due $sharing:key: $mismatch:
+    $sharing:unfrozen: $sharing:retried: $forced:accident: $again:
 """
 # Only Tay creates these schedules, so no command writes their records.
 ADD_TAY_SCHEDULE = """
@@ -275,7 +284,8 @@ def leave_unfinished(project: Project, source: Path) -> None:
     scenario.work_with_freezing(project)
     project.python(INTERVENE)
     scenario.work_with_freezing(project, "changed")
-    project.manage("belay_worker", "--once")
+    for _ in range(3):  # An unfrozen parent, its child, and the parent again.
+        project.manage("belay_worker", "--once")
     project.close()
     if project.storage == "journal":  # so that it has both a snapshot and later records
         project.python(ADD_TAY_SCHEDULE.format(name="in the base"))

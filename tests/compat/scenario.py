@@ -21,6 +21,8 @@ SINCE_1_1 = [release for release in SINCE_OUTBOX if release.name != "b4b24e46"]
 SINCE_1_2 = [release for release in SINCE_1_1 if release.name != "c1bdd508"]
 #: The releases that freeze a job that doesn't match its history, as the app ``clinic`` needs.
 SINCE_1_3 = [release for release in SINCE_1_2 if release.name != "31126db6"]
+#: The releases that freeze a job after an accident, as the app ``garage`` needs.
+SINCE_1_4 = [release for release in SINCE_1_3 if release.name != "8b0a6482"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -730,6 +732,57 @@ CLINIC_JOBS = """
         first = vaccinate() if os.environ["CLINIC"] == "changed" else examine()
         return [first, ctx.wait_signal("results"), examine()]
 """
+GARAGE_SETTINGS = """
+    INSTALLED_APPS += ["garage"]
+"""
+# Each call of a step's function leaves the note "worked LABEL".
+GARAGE_JOBS = """
+    from django_belay import current_step, job, step
+    from shop.jobs import note, version
+
+    def work(label):
+        note(f"worked {label}")
+        return version()
+
+    @step
+    def refund(name: str, result: str) -> None:
+        work(f"refund {name} {result}")
+
+    @step(undo=refund)
+    def charge(name: str) -> str:
+        return work(f"charge {name}")
+
+    @step
+    def order(name: str) -> str:
+        if work(f"order {name}") == "old":
+            raise ConnectionError(current_step().idempotency_key)
+        return current_step().idempotency_key
+
+    @step
+    def lock_up() -> str:
+        return work("lock up")
+
+    @job(max_attempts=1, freeze_on_error=True)
+    def repair(name: str):
+        return [charge(name), order(name)]
+
+    @job(max_attempts=1, freeze_on_error=True)
+    def overhaul():
+        charged = charge("overhaul")
+        try:
+            key = order("overhaul")
+        finally:
+            lock_up()
+        return [charged, key]
+
+    @job(max_attempts=1)
+    def supply():
+        return order("supply")
+
+    @job(max_attempts=1, freeze_on_error=True)
+    def outsource(ctx):
+        return [charge("outsource"), *ctx.map_children("supply", supply, [{}])]
+"""
 
 
 def create(
@@ -742,6 +795,7 @@ def create(
     with_bank: bool = True,
     with_hotel: bool = True,
     with_clinic: bool = True,
+    with_garage: bool = True,
     **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
@@ -753,7 +807,8 @@ def create(
         + (DEPOT_SETTINGS if with_depot else "")
         + (BANK_SETTINGS if with_bank else "")
         + (HOTEL_SETTINGS if with_hotel else "")
-        + (CLINIC_SETTINGS if with_clinic else ""),
+        + (CLINIC_SETTINGS if with_clinic else "")
+        + (GARAGE_SETTINGS if with_garage else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -777,6 +832,8 @@ def create(
     project.write("hotel/jobs.py", HOTEL_JOBS)
     project.write("clinic/__init__.py")
     project.write("clinic/jobs.py", CLINIC_JOBS)
+    project.write("garage/__init__.py")
+    project.write("garage/jobs.py", GARAGE_JOBS)
     project.environment["VERSION"] = version
 
 

@@ -172,6 +172,20 @@ REPORT_HOTEL = """
     results["log"] = [line.message.text for line in Tail.decode(log).lines]
     print(json.dumps(results))
 """
+RESUME_GARAGE = """
+    import json
+    jobs = {name: client.find(f"garage {name}") for name in ("cancelled", "unfrozen", "overhaul", "outsource")}
+    assert {handle.state for handle in jobs.values()} == {"paused"}
+    jobs.pop("cancelled").cancel()
+    results = {}
+    for name, handle in jobs.items():
+        failed = client.list_jobs(kind="garage.supply")[0] if name == "outsource" else handle
+        errors = str(failed.job.errors)
+        client.unfreeze(handle.id)
+        charged, key = handle.result(timeout=60)
+        results[name] = [charged, key in errors]
+    print(json.dumps(results))
+"""
 REPORT_OUTBOX = """
     import json
     from django_belay.db import storage_for_client
@@ -203,6 +217,7 @@ def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
     with_hotel, with_clinic = release in scenario.SINCE_1_2, release in scenario.SINCE_1_3
+    with_garage = release in scenario.SINCE_1_4
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(
         project,
@@ -213,6 +228,7 @@ def test_unfinished_jobs_resume(project, release, name):
         with_bank=with_bank,
         with_hotel=with_hotel,
         with_clinic=with_clinic,
+        with_garage=with_garage,
         LEASE_TTL=4,
     )
     if name == "postgres.sql":
@@ -283,6 +299,8 @@ def test_unfinished_jobs_resume(project, release, name):
         check_bank(project)
     if with_hotel:
         check_hotel(project)
+    if with_garage:  # check_clinic() unfreezes every job.
+        check_garage(project)
     if with_clinic:
         check_clinic(project)
     if with_studio and name == "journal.tar.gz":
@@ -429,6 +447,16 @@ def check_clinic(project):
     project.manage("belay_jobs", "unfreeze", "--mismatched")
     scenario.work_with_freezing(project)
     assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
+
+
+def check_garage(project):
+    # Each job keeps its charge, and repeats its failed call with the key that the old error quotes.
+    results = json.loads(project.python(RESUME_GARAGE))
+    assert results == {name: ["old", True] for name in ("unfrozen", "overhaul", "outsource")}
+    project.until(lambda: "worked refund cancelled old" in project.notes())
+    assert sorted(note.removeprefix("worked ") for note in project.notes() if note.startswith("worked ")) == [
+        "order overhaul", "order supply", "order unfrozen", "refund cancelled old",
+    ]  # fmt: skip
 
 
 def check_outbox(project):
