@@ -299,7 +299,7 @@ def test_unfinished_jobs_resume(project, release, name):
         check_bank(project)
     if with_hotel:
         check_hotel(project)
-    if with_garage:  # check_clinic() unfreezes every job.
+    if with_garage:  # Before check_clinic(), which unfreezes every job.
         check_garage(project)
     if with_clinic:
         check_clinic(project)

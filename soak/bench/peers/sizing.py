@@ -26,10 +26,12 @@ def _processes(results: Results) -> Iterator[str]:
         ideal = SCENARIOS["scaling-io"].cases["1"].concurrency / IO_WAIT_S
         shares = {count: rate / (count * ideal) for count, rate in rates.items()}
         linear = max(count for count, share in shares.items() if share >= 0.85 * max(shares.values()))
+        highest = max(rates.values())
         yield (
             "**Concurrency.** For jobs that wait on I/O, multiply the jobs per second by a job's duration to get "
             f"the total concurrency, then add at least {max(0, 1 / shares[linear] - 1):.0%} for overhead. This held up to "
-            f"{rates[linear]:,.0f} jobs/s with `--processes {linear}`. The highest rate was {max(rates.values()):,.0f} jobs/s."
+            f"{rates[linear]:,.0f} jobs/s with `--processes {linear}`."
+            + (f" The highest rate was {highest:,.0f} jobs/s." if highest > rates[linear] else "")
         )
     one, two = (results.summary(name, BELAY.name) for name in ("drain-100", "drain-2x100"))
     if one and two:
