@@ -2,55 +2,81 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-
-import orjson
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
 
 from django_belay.contract.job import JSON
 
-_CONTAINERS = (dict, list)
+_Keys: TypeAlias = tuple[str, ...]
+_Sort: TypeAlias = Callable[[_Keys], _Keys]
+
+_CONTAINERS = frozenset({dict, list})
+
+
+def sort_as_jsonb(keys: _Keys) -> _Keys:
+    """Return keys in the order in which PostgreSQL returns them."""
+    try:
+        return tuple(sorted(sorted(keys), key=len if "".join(keys).isascii() else _count_bytes))
+    except TypeError:  # A signal receiver may put a dictionary with non-string keys in a job's meta.
+        return keys
+
+
+def sort_as_journal(keys: _Keys) -> _Keys:
+    """Return keys in the order in which the journal stores them."""
+    try:
+        return tuple(sorted(keys, key=str.encode))
+    except TypeError:  # As in sort_as_jsonb().
+        return keys
 
 
 def in_jsonb_order(value: JSON) -> JSON:
     """Return a copy of JSON data with its keys in the order in which PostgreSQL returns them."""
-    return _reorder(value, _sort_as_jsonb)
+    return _reorder(value, sort_as_jsonb, {})
 
 
 def in_sorted_order(value: JSON) -> JSON:
     """Return a copy of JSON data with its keys in the order in which the journal stores them."""
-    return _reorder(value, sorted)
+    return _reorder(value, sort_as_journal, {})
 
 
-def is_same_order(first: JSON, second: JSON) -> bool:
-    """Return whether two equal values also have their keys in the same order."""
-    try:
-        return orjson.dumps(first) == orjson.dumps(second)
-    except TypeError:  # An integer beyond 64 bits, or an object that a receiver has put in a job's meta.
-        return _list_keys(first) == _list_keys(second)
+def is_in_order(value: JSON, *sorts: _Sort) -> bool:
+    """Return whether the keys of every object are already in the order that each of ``sorts`` gives."""
+    return all(sort(keys) == keys for keys in _find_keys(value, set()) for sort in sorts)
 
 
 def has_two_orders(value: JSON) -> bool:
     """Return whether PostgreSQL and the journal put the keys of JSON data in different orders."""
-    return not is_same_order(in_jsonb_order(value), in_sorted_order(value))
+    return any(sort_as_jsonb(keys) != sort_as_journal(keys) for keys in _find_keys(value, set()))
 
 
-def _list_keys(value: JSON) -> list[object]:
+def _count_bytes(key: str) -> int:
+    return len(key.encode())
+
+
+def _find_keys(value: JSON, seen: set[_Keys]) -> Iterator[_Keys]:
+    """Yield each distinct tuple of two or more keys in JSON data."""
     if type(value) is dict:
-        return [(key, _list_keys(item)) for key, item in value.items()]
-    return list(map(_list_keys, value)) if type(value) is list else []
+        if len(keys := tuple(value)) > 1 and keys not in seen:
+            seen.add(keys)
+            yield keys
+        value = value.values()
+    elif type(value) is not list:
+        return
+    for item in value:
+        if type(item) in _CONTAINERS:
+            yield from _find_keys(item, seen)
 
 
-def _sort_as_jsonb(keys: Iterable[str]) -> list[str]:
-    return sorted(sorted(keys), key=len if "".join(keys).isascii() else lambda key: len(key.encode()))
-
-
-def _reorder(value: JSON, sort: Callable[[Iterable[str]], list[str]]) -> JSON:
+def _reorder(value: JSON, sort: _Sort, cache: dict[_Keys, _Keys]) -> JSON:
+    """Return a copy with sorted keys. Cache the sorts, because the objects in a list usually have the same keys."""
     if type(value) is dict:
-        members = {key: value[key] for key in sort(value)}
-        for key, item in members.items():
-            if type(item) in _CONTAINERS:
-                members[key] = _reorder(item, sort)
+        keys, members = tuple(value), {}
+        if (ordered := cache.get(keys)) is None:
+            ordered = cache[keys] = sort(keys)
+        for key in ordered:
+            item = value[key]
+            members[key] = _reorder(item, sort, cache) if type(item) in _CONTAINERS else item
         return members
     if type(value) is list:
-        return [_reorder(item, sort) if type(item) in _CONTAINERS else item for item in value]
+        return [_reorder(item, sort, cache) if type(item) in _CONTAINERS else item for item in value]
     return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from django_belay.contract.key_order import in_jsonb_order, in_sorted_order, is_same_order
+from django_belay.contract.key_order import is_in_order, sort_as_journal, sort_as_jsonb
 from django_belay.records.reserved import RULES
 from django_belay.records.run_rules import JSONB_KEYS, SORTED_KEYS, is_call, read_record_rules
 from django_belay.storage.transfer import Row, decode_bytes
@@ -14,7 +14,7 @@ class KeyOrders:
     """Finds the imported jobs that have seen their keys in the old backend's order, but have no rule that says so."""
 
     def __init__(self, *, to_journal: bool) -> None:
-        self._new_order = in_sorted_order if to_journal else in_jsonb_order
+        self._new_sort = sort_as_journal if to_journal else sort_as_jsonb
         self._rule = JSONB_KEYS if to_journal else SORTED_KEYS
         self._affected: set[int] = set()
         self._started: set[int] = set()
@@ -24,7 +24,7 @@ class KeyOrders:
         """Inspect some rows of an export, whose jobs come before their steps."""
         for row in rows if table == "jobs" else ():
             values = [row["input"], row["meta"]]
-            if row["state"] != "succeeded" and not is_same_order(values, self._new_order(values)):
+            if row["state"] != "succeeded" and not is_in_order(values, self._new_sort):
                 self._affected.add(row["id"])
         for row in rows if table == "steps" else ():
             if row["job_id"] not in self._affected:

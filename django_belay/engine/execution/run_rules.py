@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from django_belay.contract.job import JSON
-from django_belay.contract.key_order import has_two_orders, in_jsonb_order, in_sorted_order, is_same_order
+from django_belay.contract.key_order import (
+    has_two_orders,
+    in_jsonb_order,
+    in_sorted_order,
+    is_in_order,
+    sort_as_journal,
+    sort_as_jsonb,
+)
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -60,12 +67,11 @@ def _sort_keys(job_run: DurableRun) -> None:
 def order_keys(run: Run) -> bool:
     """Put a job's keys in PostgreSQL's order. Return whether the journal may give another run a different one."""
     job = run.job
-    stored = _list_visible(run) if job.input or job.meta else None
-    if not stored:
+    visible = _list_visible(run) if job.input or job.meta else None
+    if not visible:
         return False
     job.input, job.meta = in_jsonb_order(job.input), in_jsonb_order(job.meta)
-    ordered = _list_visible(run)
-    return not (is_same_order(ordered, stored) and is_same_order(ordered, in_sorted_order(ordered)))
+    return not is_in_order(visible, sort_as_jsonb, sort_as_journal)
 
 
 def _list_visible(run: Run) -> list[JSON]:
@@ -86,5 +92,6 @@ def _list_visible(run: Run) -> list[JSON]:
 
 
 def _reorder(job_run: DurableRun, order: Callable[[JSON], JSON]) -> None:
-    for job in (job_run.run.job, job_run.job):  # A cleanup job shows its code the cancelled job's row.
+    own, shown = job_run.run.job, job_run.job  # A cleanup job shows its code the cancelled job's row.
+    for job in [own] if shown is own else [own, shown]:
         job.input, job.meta = order(job.input), order(job.meta)
