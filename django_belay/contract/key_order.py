@@ -67,13 +67,16 @@ def _find_keys(value: JSON, seen: set[_Keys]) -> Iterator[_Keys]:
             yield from _find_keys(item, seen)
 
 
-def _reorder(value: JSON, sort: _Sort, cache: dict[_Keys, _Keys]) -> JSON:
+def _reorder(value: JSON, sort: _Sort, cache: dict[_Keys, list[int]]) -> JSON:
     """Return a copy with sorted keys. Cache the sorts, because the objects in a list usually have the same keys."""
     if type(value) is dict:
         keys, members = tuple(value), {}
-        if (ordered := cache.get(keys)) is None:
-            ordered = cache[keys] = sort(keys)
-        for key in ordered:
+        # Cache positions, not keys: a string is equal to a member of an enum, but can't replace it.
+        if (positions := cache.get(keys)) is None:
+            index = {key: position for position, key in enumerate(keys)}
+            positions = cache[keys] = [index[key] for key in sort(keys)]
+        for position in positions:
+            key = keys[position]
             item = value[key]
             members[key] = _reorder(item, sort, cache) if type(item) in _CONTAINERS else item
         return members

@@ -1,5 +1,6 @@
 import json
 import random
+from enum import StrEnum
 
 import pytest
 
@@ -82,3 +83,9 @@ def test_keys_are_ordered_whatever_the_values(value):
 @pytest.mark.parametrize("keys", [[2, 1], ["b", None, "a"]])
 def test_non_string_keys_keep_their_order(function, keys):
     assert list(function({"kept": dict.fromkeys(keys)})["kept"]) == keys
+
+
+@pytest.mark.parametrize("function", [in_jsonb_order, in_sorted_order])
+def test_equal_keys_keep_their_types(function):
+    value = [{"paid": 1}, {StrEnum("State", ["paid"]).paid: 1}, {1: 1}, {True: 1}]
+    assert repr(function(value)) == repr(value)
