@@ -11,13 +11,15 @@ _Keys: TypeAlias = tuple[str, ...]
 _Sort: TypeAlias = Callable[[_Keys], _Keys]
 
 _CONTAINERS = frozenset({dict, list})
+# A signal receiver may put any dictionary in a job's meta. If JSON can't hold its keys, they keep their order.
+_NOT_JSON = (TypeError, UnicodeEncodeError)
 
 
 def sort_as_jsonb(keys: _Keys) -> _Keys:
     """Return keys in the order in which PostgreSQL returns them."""
     try:
         return tuple(sorted(sorted(keys), key=len if "".join(keys).isascii() else _count_bytes))
-    except TypeError:  # A signal receiver may put a dictionary with non-string keys in a job's meta.
+    except _NOT_JSON:
         return keys
 
 
@@ -25,7 +27,7 @@ def sort_as_journal(keys: _Keys) -> _Keys:
     """Return keys in the order in which the journal stores them."""
     try:
         return tuple(sorted(keys, key=str.encode))
-    except TypeError:  # As in sort_as_jsonb().
+    except _NOT_JSON:
         return keys
 
 
@@ -68,10 +70,10 @@ def _find_keys(value: JSON, seen: set[_Keys]) -> Iterator[_Keys]:
 
 
 def _reorder(value: JSON, sort: _Sort, cache: dict[_Keys, list[int]]) -> JSON:
-    """Return a copy with sorted keys. Cache the sorts, because the objects in a list usually have the same keys."""
+    """Return a copy with sorted keys. Cache each order, because the objects in a list usually have the same keys."""
     if type(value) is dict:
         keys, members = tuple(value), {}
-        # Cache positions, not keys: a string is equal to a member of an enum, but can't replace it.
+        # Cache positions, not keys: equal keys can have different types, such as str and TextChoices.
         if (positions := cache.get(keys)) is None:
             index = {key: position for position, key in enumerate(keys)}
             positions = cache[keys] = [index[key] for key in sort(keys)]

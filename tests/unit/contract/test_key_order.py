@@ -80,8 +80,8 @@ def test_keys_are_ordered_whatever_the_values(value):
 
 
 @pytest.mark.parametrize("function", [in_jsonb_order, in_sorted_order])
-@pytest.mark.parametrize("keys", [[2, 1], ["b", None, "a"]])
-def test_non_string_keys_keep_their_order(function, keys):
+@pytest.mark.parametrize("keys", [[2, 1], ["b", None, "a"], ["\udc80", "a"]])
+def test_keys_that_are_not_json_keep_their_order(function, keys):
     assert list(function({"kept": dict.fromkeys(keys)})["kept"]) == keys
 
 
