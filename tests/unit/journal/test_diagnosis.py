@@ -19,10 +19,10 @@ from tests.prerequisites import ROOT
 from .command_helpers import init, run_json
 
 NOBODY = 65534
-# The first two commands import everything before privileges are dropped, because the user "nobody" may
-# be unable to read the Python installation.
+# The first commands load everything before privileges are dropped, because the user "nobody" may be
+# unable to read the Python installation or the checkout.
 AS_NOBODY = f"""
-import io, json, os, sys, django
+import io, json, os, sys, tempfile, django
 from django.conf import settings
 settings.configure(INSTALLED_APPS=["django_belay"])
 django.setup()
@@ -34,12 +34,14 @@ def run(*args):
     except SystemExit as error:
         return [error.code, json.loads(out.getvalue())]
     return [0, json.loads(out.getvalue())]
-run("verify", "/nowhere/at/all"), run("verify", sys.argv[1])
+with tempfile.TemporaryDirectory() as scratch:
+    store = os.path.join(os.path.realpath(scratch), "store")
+    run("verify", store), run("init", store, "--durability", "write"), run("verify", store)
 if os.geteuid() == 0:
     os.setgroups([])
     os.setgid({NOBODY})
     os.setuid({NOBODY})
-print(json.dumps([run(*args.split("|")) for args in sys.argv[2:]]))
+print(json.dumps([run(*args.split("|")) for args in sys.argv[1:]]))
 """
 
 
@@ -54,9 +56,9 @@ def base() -> Iterator[str]:
     shutil.rmtree(path)
 
 
-def as_nobody(store: str, *commands: str) -> list[tuple[int, dict[str, Any]]]:
+def as_nobody(*commands: str) -> list[tuple[int, dict[str, Any]]]:
     process = subprocess.run(
-        [sys.executable, "-c", AS_NOBODY, store, *commands],
+        [sys.executable, "-c", AS_NOBODY, *commands],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
@@ -214,7 +216,7 @@ def test_permission_error_reports_path_owner_and_mode(base: str) -> None:
     os.chmod(store, 0o755)
     os.chmod(f"{store}/.tay-owner.lock", 0o600 if os.geteuid() == 0 else 0)
     (denied_lock, denied_root, denied_init) = as_nobody(
-        f"{base}/none", f"verify|{store}", f"verify|{hidden}", f"init|{base}/hidden/new|--durability|write"
+        f"verify|{store}", f"verify|{hidden}", f"init|{base}/hidden/new|--durability|write"
     )
     for (code, report), path in (
         (denied_lock, f"{store}/.tay-owner.lock"),
@@ -238,7 +240,7 @@ def test_unreadable_file_is_not_reported_as_corrupt(base: str) -> None:
         path.chmod(0o600 if os.geteuid() == 0 else 0)
         commands += [f"verify|{store}", f"salvage|{store}|{base}/saved{number}|--durability|write"]
         paths += [path, path]
-    for (code, report), path in zip(as_nobody(f"{base}/none", *commands), paths, strict=True):
+    for (code, report), path in zip(as_nobody(*commands), paths, strict=True):
         assert (code, report["refusal"], report["kind"], report["path"]) == (1, "eacces", "io", str(path))
         assert "cannot read" in report["message"]
 
@@ -252,9 +254,7 @@ def test_ancestor_directories_need_only_execute_permission(base: str) -> None:
     if is_root:
         os.chown(store.parent, NOBODY, NOBODY)
     os.chmod(f"{base}/home", 0o711 if is_root else 0o311)
-    results = as_nobody(
-        f"{base}/none", f"verify|{store}", f"init|{base}/home/shop/more/new|--durability|write"
-    )
+    results = as_nobody(f"verify|{store}", f"init|{base}/home/shop/more/new|--durability|write")
     assert [(code, report["ok"]) for code, report in results] == [(0, True), (0, True)], results
 
 
