@@ -111,7 +111,9 @@ def test_owner_is_replaced_when_its_projection_fails(tmp_path: Path) -> None:
     with Owner.open(journal_dir, OPTIONS, now=NOW) as first_owner:
         first_owner.start()
         add(first_owner.storage)
-        first_owner.storage.journal.state.projection._connection.close()
+        projection = first_owner.storage.journal.state.projection
+        with projection.lock:  # One of the owner's threads may be using the connection.
+            projection._connection.close()
         with pytest.raises(JournalError, match="projection_failed"):
             first_owner.storage.list_jobs(JobFilter(), limit=9)
         assert first_owner.stopped.wait(TIMEOUT_S)

@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -48,7 +49,7 @@ from tests.behaviour.index_contents import (
     wait_until_indexed,
 )
 from tests.behaviour.operations import ack_job, add, add_running, claim, claim_one, make_ack
-from tests.crash.waiting import wait_until
+from tests.crash.waiting import TIMEOUT_S, wait_until
 
 DAY = timedelta(days=1)
 
@@ -76,6 +77,22 @@ def indexed(store: JournalStore, path: Path) -> Iterator[Indexer]:
         wait_until_indexed(store, path)
     finally:
         indexer.close()
+
+
+def run_in_indexer(indexer: Indexer, action: Callable[[IndexFile], object]) -> None:
+    """Run an action in the indexer's thread, the only one that can safely use the index's connection."""
+    outcome: Future[object] = Future()
+
+    def run_once(file: IndexFile) -> None:
+        del indexer._run_iteration  # Restore the method.
+        try:
+            outcome.set_result(action(file))
+        except Exception as error:
+            outcome.set_exception(error)
+
+    indexer._run_iteration = run_once
+    indexer._wake.set()
+    outcome.result(TIMEOUT_S)
 
 
 def work(store: JournalStore, clock: SimClock, rounds: int = 3) -> None:
@@ -516,13 +533,16 @@ def test_symlink_at_the_index_path_is_not_followed(
 def test_index_corrupted_while_open_is_rebuilt(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
+    def corrupt(file: IndexFile) -> None:
+        assert file.checkpoint()
+        before = path.stat()
+        while path.stat().st_mtime_ns == before.st_mtime_ns:  # The file system's clock may be coarse.
+            path.write_bytes(os.urandom(before.st_size))
+
     with indexed(journal_store, path) as indexer:
         work(journal_store, clock, rounds=10)
         wait_until_indexed(journal_store, path)
-        assert indexer._file is not None
-        with journal_store.journal.lock:
-            assert indexer._file.checkpoint()
-            path.write_bytes(os.urandom(path.stat().st_size))
+        run_in_indexer(indexer, corrupt)
         work(journal_store, clock)
         wait_until_indexed(journal_store, path)
         assert index_rows(path) == store_rows(journal_store)
@@ -604,15 +624,13 @@ def test_transaction_is_retried_after_running_out_of_space(
     with indexed(journal_store, path) as indexer:
         work(journal_store, clock)
         wait_until_indexed(journal_store, path)
-        assert indexer._file is not None
-        connection = indexer._file._connection
-        with journal_store.journal.lock:
-            connection.execute("PRAGMA max_page_count = 1").fetchone()
+        run_in_indexer(indexer, lambda file: file._connection.execute("PRAGMA max_page_count = 1").fetchall())
         add(journal_store, clock, 200, input={"fill": "x" * 2000})
         wait_until(lambda: "database or disk is full" in caplog.text)
         assert read_lag(journal_store)
-        with journal_store.journal.lock:
-            connection.execute("PRAGMA max_page_count = 1000000").fetchone()
+        run_in_indexer(
+            indexer, lambda file: file._connection.execute("PRAGMA max_page_count = 1000000").fetchall()
+        )
         wait_until_indexed(journal_store, path)
         assert index_rows(path) == store_rows(journal_store)
 
