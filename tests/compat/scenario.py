@@ -8,7 +8,7 @@ from tests.projects.project import Project
 
 DATA = Path(__file__).parent / "releases"
 RELEASES = sorted(DATA.glob("*"))
-PREVIOUS_RELEASE = "87eee06d"
+PREVIOUS_RELEASE = "c87bd52d"
 #: The releases that have ``@step`` and the other features that the app ``studio`` uses.
 SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
 #: The releases that have messages and the other features that the app ``market`` uses.
