@@ -275,7 +275,8 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     journal = _read_journal(storage) if backend == JOURNAL else None
     is_strict = journal is not None and journal.profile == "strict"
     if is_strict:
-        table = {}  # That profile has no steps, frozen jobs, stored logs or alerts.
+        # That profile has no steps, frozen jobs, stored logs or alerts.
+        table = dict.fromkeys(("STRICT_REPLAY", "FREEZE_ON_ERROR", "STRICT_UNDO", "JOB_LOGS"), False)
     has_default_alerts = "ALERTS" in table and "ALERTS" not in root.values
     root.values = apply_defaults(root.values, table)
     defaults: dict[str, Any] = {"node_name": socket.gethostname() or "node"}

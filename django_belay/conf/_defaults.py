@@ -15,6 +15,7 @@ TABLES: Final[Mapping[str, Mapping[str, Any]]] = {
     "1.4": {
         "STRICT_REPLAY": "freeze",
         "FREEZE_ON_ERROR": True,
+        "STRICT_UNDO": False,
         "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
         "JOB_LOGS": True,
         "ALERTS": True,
@@ -33,11 +34,11 @@ _VERSION = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})(?:\.0)?")
 
 
 def read_defaults(root: Section) -> Mapping[str, Any]:
-    """Return the selected table. It is empty if ``DEFAULTS`` is missing, ``None``, blank or invalid."""
+    """Return the selected table. It is empty if ``DEFAULTS`` is invalid."""
     value = root.values.get("DEFAULTS")
     text = "" if value is None else parsing.clean(str(value))
     if not text:
-        return {}
+        return TABLES["1.5"]
     version, known = _parse_version(text), [_parse_version(name) for name in TABLES]
     if version in known:
         return TABLES[".".join(map(str, version))]

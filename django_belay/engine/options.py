@@ -32,6 +32,7 @@ NOTIFY_MODES = ("auto", "always", "off")
 MAX_RATE_NAME = 100
 _RATE_KEYS = ("allowed", "period", "per_key")
 _INVALID_RATE = Rate(allowed=1, period_s=1)  # Replaces a limit that is reported as an error.
+DEFAULT_STEP_OPTIONS: Mapping[str, Any] = {"max_attempts": 3, "wait_in_place": 5.0}
 DEFAULT_RETENTION: Mapping[State, timedelta] = {
     "succeeded": timedelta(days=1),
     "failed": timedelta(days=7),
@@ -199,14 +200,14 @@ class BaseSettings:
     max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
     strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
     strict_replay: bool | Literal["freeze"] = setting(
-        False, Section.flag_or, key="STRICT_REPLAY", literal="freeze"
+        "freeze", Section.flag_or, key="STRICT_REPLAY", literal="freeze"
     )
-    freeze_on_error: bool = setting(False, Section.flag, key="FREEZE_ON_ERROR")
-    strict_undo: bool = setting(False, Section.flag, key="STRICT_UNDO")
-    job_logs: bool = setting(False, Section.flag, key="JOB_LOGS")
+    freeze_on_error: bool = setting(True, Section.flag, key="FREEZE_ON_ERROR")
+    strict_undo: bool = setting(True, Section.flag, key="STRICT_UNDO")
+    job_logs: bool = setting(True, Section.flag, key="JOB_LOGS")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
-    step_defaults: Mapping[str, Any] = setting({}, _read_step_defaults, key="STEP_DEFAULTS")
+    step_defaults: Mapping[str, Any] = setting(DEFAULT_STEP_OPTIONS, _read_step_defaults, key="STEP_DEFAULTS")
     rates: Mapping[str, Quotas] = setting({}, _read_rates, key="RATES")
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
