@@ -31,7 +31,6 @@ AFFECTED_SUITES = {
     "soak/*": "slow processes platforms",
     "tests/browser/*": "browser",
     "tests/celery/*": "celery",
-    "tests/compat/previous_tests/*": "slow",
     "tests/compat/*": "processes",
     "tests/older/*": "older",
     "tests/platforms/*": "platforms",

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # Some tests run earlier releases, and one lane runs the previous release's tests.
+          fetch-depth: 0  # Some tests run earlier releases.
       - uses: mamba-org/setup-micromamba@v2
       - uses: dtolnay/rust-toolchain@stable  # Builds orjson for a Python that it has no wheel for.
       - run: bash .ci/run --full
