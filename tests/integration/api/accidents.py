@@ -1,4 +1,4 @@
-"""A paid order and a service that can be down, for the tests of FREEZE_ON_ERROR."""
+"""A paid order and a service that can be down, for the tests of accidents."""
 
 from io import StringIO
 
@@ -7,7 +7,7 @@ from django.core.management import call_command
 
 from django_belay import step
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api.programs import deploy, done, failures
 
 down = set()
@@ -19,11 +19,9 @@ class Declined(Exception):
 
 @pytest.fixture(autouse=True)
 def outage(clock):
-    """Turn the option on, and make ``ship()`` fail until the test clears ``down``."""
+    """Make ``ship()`` fail until the test clears ``down``."""
     down.clear()
     down.add("ship")
-    with override_belay(FREEZE_ON_ERROR=True, STRICT_REPLAY="freeze"):
-        yield
 
 
 @step
@@ -64,7 +62,7 @@ def belay_jobs(*arguments):
 
 def unfreeze(handle):
     """Take the one action, run all jobs and return the job's state."""
-    belay_jobs("unfreeze", "--mismatched")
+    belay_jobs("unfreeze", "--auto-frozen")
     drain(with_scheduled=True)
     return handle.refresh().state
 

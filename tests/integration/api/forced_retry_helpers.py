@@ -3,7 +3,6 @@
 import pytest
 
 from django_belay.engine.durable.calls import matching
-from django_belay.testing import override_belay
 from tests.integration.api.programs import do, fail_once, finish, start
 
 # An earlier release's marker identifies only the handler's last call.
@@ -22,8 +21,7 @@ def fail(request):
             assert finish(handle) == "failed"
         return handle
 
-    with override_belay(STRICT_REPLAY=True):
-        yield run
+    return run
 
 
 def deliver(work=fail_once, handler=lambda: do("error")):

@@ -3,7 +3,7 @@
 import pytest
 
 from django_belay import step
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, start
 
@@ -12,8 +12,7 @@ clock = programs.clock
 
 @pytest.fixture(autouse=True)
 def freeze_mismatches(clock):
-    with override_belay(STRICT_REPLAY="freeze"):
-        yield
+    pass
 
 
 @step
