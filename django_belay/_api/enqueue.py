@@ -25,7 +25,6 @@ from django_belay.deferred import JoiningDeferred
 from django_belay.engine.enqueueing.keys import Decode, get_identity, keep_former_keys, qualify
 from django_belay.engine.enqueueing.rows import RowBuilder, collect_meta, wrap_insert
 from django_belay.engine.enqueueing.shared_keys import warn_about_shared_keys
-from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
@@ -114,7 +113,6 @@ class JobBuilder:
             yield self.make((), check_mapping(kwargs, path), path)
 
 
-@ignore_queries
 def insert_many(
     jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
 ) -> Insertion:

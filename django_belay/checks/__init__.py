@@ -288,20 +288,6 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
             continue
         yield from check_call(f'{path!r} in BELAY["{key}"]', value, *_ARGUMENTS[key])
-        if key == "MIDDLEWARE" and _is_guessed_async(value):
-            yield checks.Warning(
-                f"Middleware {path!r} appears to handle awaitables, so call_next() returns to it before an "
-                "async job has run, and its with and try blocks do not surround the job.",
-                hint=f"If that is intended, set {path.rpartition('.')[2]}.async_capable = True. "
-                "Set it to False to make call_next() wait for the job.",
-                id="belay.W025",
-            )
-
-
-def _is_guessed_async(middleware: Any) -> bool:
-    from django_belay.engine.async_middleware import is_guessed_async
-
-    return is_guessed_async(middleware)
 
 
 def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMessage]:

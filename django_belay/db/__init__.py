@@ -19,8 +19,6 @@ from django_belay import conf
 from django_belay._compat.django import is_test_run
 from django_belay.db.transactions import CallersTransaction as CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.engine.legacy.in_place import note_query
-from django_belay.engine.run import active_run
 from django_belay.storage.base import Inserted
 
 if TYPE_CHECKING:
@@ -118,8 +116,6 @@ def storage_for_client() -> ClientStorage:
         SchemaError: The database schema is missing or incompatible.
         Unavailable: The journal has no owner, and none could be started.
     """
-    if run := active_run():  # On the journal, no Django connection would notice the read.
-        note_query(run)
     return provider().storage_for_client()
 
 

@@ -184,7 +184,6 @@ class BaseSettings:
     lease_ttl_s: float = setting(30.0, Section.seconds, key="LEASE_TTL", minimum=0.1)
     busy_poll_s: float = setting(0.025, Section.seconds, key="BUSY_POLL", minimum=0.001)
     idle_poll_s: float = setting(0.5, Section.seconds, key="IDLE_POLL", minimum=0.001)
-    wait_in_place_s: float = setting(0.0, Section.seconds, key="WAIT_IN_PLACE")
     sweep_interval_s: float = setting(5.0, Section.seconds, key="SWEEP_INTERVAL", minimum=0.1)
     cron_interval_s: float = setting(20.0, Section.seconds, key="CRON_INTERVAL", minimum=0.1)
     sync_interval_s: float = setting(5.0, Section.seconds, key="SYNC_INTERVAL", minimum=0.1)

@@ -123,8 +123,6 @@ class Run(Interruptible):
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the worker has already read it.
         unrecorded_rules: The rules that the step history must state with its first record. See ``records/run_rules.py``.
-        parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
-            place. An empty name, which stands for code outside steps, never does.
         steps_with_timeout: The names of the steps with a timeout that the run has started.
         running_steps: The names of the steps whose functions are running, in the order in which they began.
         in_place_s: The total time for which the run has waited in place.
@@ -151,7 +149,6 @@ class Run(Interruptible):
         "lease",
         "log",
         "observer",
-        "parks_until",
         "prefetched_steps",
         "running_steps",
         "steps_with_timeout",
@@ -175,7 +172,6 @@ class Run(Interruptible):
         )
         self.prefetched_steps: Sequence[Step] | None = None
         self.unrecorded_rules = ""
-        self.parks_until: set[str] | None = None
         self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0

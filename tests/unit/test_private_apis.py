@@ -60,7 +60,6 @@ INTROSPECTING_MODULES = {
     "engine/durable/arguments/hidden_state.py",
     "engine/durable/arguments/streams.py",
     "engine/endings/finishing.py",
-    "engine/legacy/middleware.py",
     "engine/durable/calls/legacy.py",
     "engine/processes/parent_program.py",
     "testing/_interruptions.py",

@@ -22,7 +22,6 @@ from django_belay._compat.django import (
 from django_belay.deferred import Probe
 from django_belay.engine.caller.sequences import list_handled
 from django_belay.engine.endings.leftovers import SharedResource
-from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import Run, active_run
 from django_belay.exceptions import Interrupt
 from django_belay.utils.log import get_logger
@@ -56,7 +55,6 @@ class Binding:
         if run is not None:
             if run.is_abandoned:
                 run.check()
-            note_query(run)
             if run is not self.run:
                 self.run = run
                 run.resources[self] = _ConnectionResource(self, run)

@@ -33,7 +33,6 @@ from django_belay.engine.durable.history.stored_exceptions import encode_excepti
 from django_belay.engine.durable.suspension import Wait, build_suspension
 from django_belay.engine.durable.tasks import track_tasks
 from django_belay.engine.endings.decision import Ending, Resumption
-from django_belay.engine.legacy.in_place import note_unrecorded_error
 from django_belay.engine.limits.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -337,7 +336,6 @@ class DurableRun:
                 self.release_later(error)
             log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
             if sequence.header is None and isinstance(error, Exception):
-                note_unrecorded_error(self.run, sequence.path)
                 self.raised.setdefault(sequence.path, self.steps.history.get_last_call())
             self.steps.untrack_name(sequence.path)
             if isinstance(error, Exception) and self.steps.defers_cancel and sequence.header is None:

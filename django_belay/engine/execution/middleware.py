@@ -10,7 +10,6 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay.engine.async_middleware import is_async_capable
 from django_belay.engine.contexts.sync_context import CallNext, JobContext, Middleware
 from django_belay.engine.durable.concurrency.blocking import call_for_future
 
@@ -37,6 +36,15 @@ def call_async_job(call: CallNext, middleware: tuple[Middleware, ...], context: 
     for handler in reversed(middleware):
         call = partial(_handle if is_async_capable(handler) else _handle_in_thread, handler, call)
     return _resolve(call, context)
+
+
+def is_async_capable(handler: Middleware) -> bool:
+    """Return whether middleware expects ``call_next`` to return an awaitable for an async job."""
+    if hasattr(handler, "async_capable"):
+        return bool(handler.async_capable)
+    if isinstance(handler, partial):
+        return is_async_capable(handler.func)
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
 
 
 async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: JobContext) -> Any:

@@ -124,8 +124,6 @@ class Runner:
                 definition = replace(definition, options=options)
         stored_at = _truncate(claimed_at, self._services.storage.capabilities.resolution)
         run = _run_type(definition)(job, definition, claimed_at=stored_at)
-        if self._services.options.wait_in_place_s and definition.options.wait_in_place is None:
-            run.parks_until = set()  # See legacy.in_place.
         if job.cancel_requested:
             return self._cancel(run, CANCEL_REQUESTED)
         if definition.options.expires is not None and has_expired(

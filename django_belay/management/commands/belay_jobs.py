@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import heapq
-from argparse import SUPPRESS
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -481,7 +480,6 @@ def _add_filters(parser: CommandParser) -> None:
         action="store_true",
         help="Only jobs that a worker froze, because of a mismatch with their step history or an error.",
     )
-    parser.add_argument("--mismatched", action="store_true", help=SUPPRESS)  # Its earlier name.
     parser.add_argument("--workflow", type=clean, metavar="ID", help="Only jobs in this workflow.")
     parser.add_argument(
         "--since",
@@ -508,7 +506,7 @@ def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[st
     since, text = options["since"], options["search"]
     shared = {
         "workflow_id": options["workflow"],
-        "auto_frozen": options["auto_frozen"] or options["mismatched"] or None,
+        "auto_frozen": options["auto_frozen"] or None,
         "since": None if since is None else arguments.get_timestamp("--since", since, past=True),
         "terms": None if text is None else arguments.parse("--search", parse_terms, str(text)),
     }

@@ -1,4 +1,4 @@
-"""A job waits in place if it has the option, or if the rules of ``WAIT_IN_PLACE`` allow it."""
+"""A job waits in place if it has the option ``wait_in_place``."""
 
 import asyncio
 import itertools
@@ -19,7 +19,6 @@ from django_belay.contract.job import Lease
 from django_belay.engine.contexts.sync_context import get_job_run
 from django_belay.engine.durable.concurrency import in_place
 from django_belay.engine.interruptible import Resource
-from django_belay.engine.legacy import in_place as legacy
 from django_belay.engine.metrics.rollups import Recorder
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.services import Services
@@ -34,7 +33,6 @@ from tests.behaviour.supervised import DEADLINE_S, eventually
 
 LONG_S = 10 * DEADLINE_S
 NO_POLLS = {"busy_poll_s": LONG_S, "idle_poll_s": LONG_S}
-SETTING = {"wait_in_place": None, "wait_in_place_s": LONG_S, "records": 10}
 
 
 class Job:
@@ -88,8 +86,7 @@ class Job:
 
 
 @pytest.fixture
-def start(make_child, monkeypatch):
-    monkeypatch.setattr(legacy, "TOTAL_S_PER_RECORD", LONG_S)
+def start(make_child):
     return lambda *args, **options: Job(make_child, *args, **options)
 
 
@@ -113,9 +110,8 @@ WAITS = pytest.mark.parametrize("function", [waits, waits_async, waits_in_tasks,
 
 
 @WAITS
-@pytest.mark.parametrize("options", [{}, SETTING], ids=["option", "setting"])
-def test_run_continues_when_it_is_notified_of_its_signal(start, function, options):
-    job = start(function, **options, **NO_POLLS)
+def test_run_continues_when_it_is_notified_of_its_signal(start, function):
+    job = start(function, **NO_POLLS)
     eventually(job.is_in_place)
     job.signal()
     job.worker.channel.send({"t": "poke", "q": [SIGNAL_POKE]})
@@ -157,19 +153,15 @@ def test_message_arrives_without_a_notification(start):
     "options",
     [
         {"wait_in_place": None, "records": 10},
-        {**SETTING, "records": 9},
-        {**SETTING, "wait_in_place_s": 0.05},
         {"max_attempts": 1},
-        {**SETTING, "wait_in_place": 0},
-        {**SETTING, "wait_in_place": 0.05},
+        {"wait_in_place": 0},
+        {"wait_in_place": 0.05},
         {"queues": {"default": QueueOptions(limit=1)}},
         {"concurrency": 1},
         {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}},
     ],
     ids=[
         "default",
-        "short for the setting",
-        "too long for the setting",
         "last attempt",
         "off",
         "too long",
@@ -201,15 +193,14 @@ def waits_in_a_thread(ctx):
         pool.submit(ctx.sleep, "poll", LONG_S / 2).result()
 
 
-@pytest.mark.parametrize("function", [sleeps_twice, catches_an_error, waits_in_a_thread])
-def test_sleep_parks_under_the_setting(start, function):
-    job = start(function, **SETTING)
+def test_sleep_in_a_thread_pool_parks(start):
+    job = start(waits_in_a_thread)
     eventually(lambda: job.runs and job.state == "ready")
 
 
 @pytest.mark.parametrize("function", [sleeps_twice, catches_an_error])
-def test_option_replaces_the_rules_of_the_setting(start, function):
-    eventually(start(function, wait_in_place_s=0.01).is_in_place)
+def test_sleep_waits_in_place(start, function):
+    eventually(start(function).is_in_place)
 
 
 def test_sleep_beyond_the_limit_parks_at_once(start):
@@ -217,7 +208,7 @@ def test_sleep_beyond_the_limit_parks_at_once(start):
     eventually(lambda: job.runs and job.state == "ready")
 
 
-def test_run_that_has_left_its_history_parks_and_is_reported(start):
+def test_run_that_has_left_its_history_is_frozen(start):
     def main(ctx):
         if not spawned:
             spawned.append(ctx.map_children("once", "echo", [{"value": 1}]))
@@ -226,21 +217,7 @@ def test_run_that_has_left_its_history_parks_and_is_reported(start):
 
     spawned = []
     job = start(main)
-    eventually(lambda: job.state == "awaiting" and job.store.find_signal([f"job:{job.id}"], DIVERGED))
-
-
-def test_code_outside_steps_runs_again_eventually_under_the_setting(start, monkeypatch):
-    def main(ctx):
-        is_ready = bool(started)
-        started.append(None)
-        while not is_ready:
-            with suppress(SignalTimeout):
-                ctx.wait_signal("never", timeout=0.01)
-
-    started = []
-    monkeypatch.setattr(legacy, "TOTAL_S_PER_RECORD", 0.005)
-    job = start(main, **SETTING)
-    assert (job.result(), job.runs) == (None, 2)
+    eventually(lambda: job.state == "paused" and job.store.find_signal([f"job:{job.id}"], DIVERGED))
 
 
 @WAITS
@@ -363,7 +340,7 @@ def test_wait_inside_a_step_with_a_timeout_parks(start):
 def test_run_waits_in_place_after_a_step_with_a_timeout_has_failed(start):
     def main(ctx):
         with suppress(ValueError):
-            step(name="timed", timeout=LONG_S)(lambda: int("x"))()
+            step(name="timed", timeout=LONG_S, backoff=[0])(lambda: int("x"))()
         ctx.wait_signal("go")
 
     eventually(start(main).is_in_place)

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import Group
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_belay import approvals, client
 from django_belay._api import parking
@@ -17,36 +17,16 @@ from tests.integration.workers import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
-PATIENT = {"WAIT_IN_PLACE": 600, "constants": {"engine.legacy.in_place.TOTAL_S_PER_RECORD": 600}}
-
 
 def waits_in_place(handle):
     return storage_for_client().storage.find_signal([f"job:{handle.id}"], IN_PLACE)
-
-
-def test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place(start_worker):
-    Group.objects.create(name="waiting")
-    handles = {case: long_jobs.stays.enqueue(case) for case in long_jobs.CASES}
-    polling = long_jobs.polls.enqueue()
-    start_worker(**PATIENT)
-    waiting = [handle for case, handle in handles.items() if case != "sleep"]
-    eventually(lambda: all(one.refresh().state == "awaiting" or waits_in_place(one) for one in waiting))
-    approvals.approve(handles["approval"].id, by="test")
-    for handle in waiting:
-        if handle is not handles["approval"]:
-            client.signal(handle.id, "go")
-    stayed = {case for case, handle in handles.items() if handle.result(timeout=60)}
-    assert stayed == {"nothing", "sleep", "query in a step", "enqueue, signal and message"}
-    eventually(lambda: "$sleep:poll" in [step.name for step in polling.steps()])
-    Group.objects.update(name="ready")
-    assert polling.result(timeout=60) == "ready"
 
 
 def test_option_waits_in_place_except_in_a_transaction_or_for_an_approval(start_worker):
     Group.objects.create(name="waiting")
     start_worker()
     parking_cases = ["transaction", "manual transaction", "approval"]
-    for case in ["query", "client", "steering", "query in the waiting step", "iterator", *parking_cases]:
+    for case in long_jobs.CASES:
         handle = long_jobs.asks_to_stay.enqueue(case)
         eventually(lambda handle=handle: handle.refresh().state == "awaiting" or waits_in_place(handle))
         if case == "approval":
@@ -83,20 +63,6 @@ def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeyp
     with transaction.atomic():
         result = client.freeze(deferred)
     assert result.get().state == "paused"
-
-
-@pytest.mark.postgres
-def test_setting_releases_the_connection_of_a_waiting_run(start_worker):
-    def try_lock():
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_try_advisory_xact_lock(48)")
-            return cursor.fetchone()[0]
-
-    handle = long_jobs.holds_lock.enqueue()
-    start_worker(**PATIENT)
-    eventually(handle.published)
-    eventually(try_lock)
-    assert handle.refresh().state == "running"
 
 
 @pytest.mark.full

@@ -650,7 +650,7 @@ class Coordinator:
             return False
         if self.activity.has_running_step():
             return True
-        has_woken = await self._job_run.in_place.wait_async(waits, self._changed, self.call)
+        has_woken = await self._job_run.in_place.wait_async(waits, self._changed)
         if has_woken:
             self._poller.reset()
         return not has_woken

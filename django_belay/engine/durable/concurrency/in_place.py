@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from time import monotonic
 
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.suspension import Wait, get_deadline, merge_signals
-from django_belay.engine.legacy import in_place as legacy
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook
 
 #: Only the replays of at least this many records lead to a suggestion.
 MANY_RECORDS = 100
@@ -30,21 +28,14 @@ class InPlace:
         seconds = self._get_time_limit(waits)
         if not seconds:
             return False
-        if legacy.must_release_connections(self._run):
-            call_hook(self._services.hooks.after_job)
         with self._add(waits, seconds) as result:
             return result.result()
 
-    async def wait_async(
-        self, waits: Sequence[Wait[object]], changed: asyncio.Event, call: Callable[..., Awaitable[object]]
-    ) -> bool:
-        """Like ``wait()``, but also return true as soon as ``changed`` is set. ``call`` is the coordinator's."""
+    async def wait_async(self, waits: Sequence[Wait[object]], changed: asyncio.Event) -> bool:
+        """Like ``wait()``, but also return true as soon as ``changed`` is set."""
         seconds = self._get_time_limit(waits)
         if not seconds:
             return False
-        if legacy.must_release_connections(self._run):
-            release = self._services.hooks.after_job
-            await call(lambda: call_hook(release), in_job_thread=True)
         with self._add(waits, seconds) as result:
             asyncio.wrap_future(result).add_done_callback(lambda _: changed.set())
             await changed.wait()
@@ -55,17 +46,12 @@ class InPlace:
         run, services = self._run, self._services
         if services.in_place_waits is None:
             return 0
-        history = self._calls.history
-        waited_s = min(wait.in_place_s for wait in waits)
-        if run.definition.options.wait_in_place is not None:
-            limit_s = run.definition.options.wait_in_place - waited_s
-        elif services.options.wait_in_place_s:
-            total_s = legacy.get_time_left(run, history.loaded, history.steps)
-            limit_s = min(services.options.wait_in_place_s - waited_s, total_s)
-        else:
-            if history.loaded >= MANY_RECORDS and not self._must_park(waits):
-                services.in_place_waits.count_replay(run, history.loaded)
+        option_s, replayed = run.definition.options.wait_in_place, self._calls.history.loaded
+        if option_s is None:
+            if replayed >= MANY_RECORDS and not self._must_park(waits):
+                services.in_place_waits.count_replay(run, replayed)
             return 0
+        limit_s = option_s - min(wait.in_place_s for wait in waits)
         return 0 if limit_s <= 0 or self._must_park(waits) else limit_s
 
     def _must_park(self, waits: Sequence[Wait[object]]) -> bool:

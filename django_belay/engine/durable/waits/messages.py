@@ -19,7 +19,6 @@ from django_belay.engine.durable.calls.refusals import check_refused
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.durable.waits.waiting import wait_for_async
-from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
 from django_belay.parsing.durations import Duration
 from django_belay.records.messages import Inbox
@@ -140,7 +139,6 @@ def reply(job_run: DurableRun, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-@ignore_queries
 def send_once(
     job_run: DurableRun,
     description: str,

@@ -16,7 +16,6 @@ from django_belay.contract.outcome import Awaiting, iso
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
-from django_belay.engine.legacy.in_place import note_query
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
@@ -158,7 +157,6 @@ class SignalWait(Wait[JSON]):
 def read_signal(job_run: DurableRun, name: str) -> JSON:
     """Return a signal's current payload, or ``None``, without recording a step."""
     job = job_run.job
-    note_query(job_run.run)
     with job_run.run.engine():
         signal = _find(job_run, names.read_scopes(job.id, job.workflow_id), name, None)
         return None if signal is None else in_jsonb_order(signal.payload)

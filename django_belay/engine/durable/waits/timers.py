@@ -12,7 +12,6 @@ from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
-from django_belay.engine.legacy.in_place import may_be_polling
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import WOKE
 from django_belay.records.step_history import VERSION, Header
@@ -71,7 +70,6 @@ class Sleep(Timer):
         self.name = WOKE + self.start
         self._header = Header(parents=job_run.calls.sequence.parents)
         step = steps.find(self.start)
-        self.must_park = step is None and may_be_polling(job_run.run, steps.history.get_last_call())
         # The job may have got past this call under a version that did not repeat sleeps.
         may_be_old = (
             occurrence > 1 and steps.history.version != VERSION and not job_run.run.definition.is_async

@@ -83,7 +83,7 @@ async def _finish_wait_async(job_run: DurableRun, create: Callable[[], Wait[T]])
     wait, has_ended = await job_run.call_in_order(start)
     while not has_ended:
         job_run.coordinator.refuse_timeouts([wait])
-        if not await job_run.in_place.wait_async([wait], asyncio.Event(), job_run.coordinator.call):
+        if not await job_run.in_place.wait_async([wait], asyncio.Event()):
             raise job_run.park_on([wait])
         has_ended = await job_run.coordinator.call(partial(_try_to_end, job_run, [wait]))
     return wait
