@@ -61,7 +61,6 @@ nav:
       - how-to/workers.md
       - how-to/changing-code.md
       - how-to/upgrading.md
-      - how-to/upgrading-older.md
       - how-to/alerts.md
       - how-to/monitoring.md
       - how-to/commands.md
@@ -105,7 +104,9 @@ nav:
       - reference/compatibility.md
       - reference/platforms.md
       - reference/glossary.md
-  - Internals: internals/index.md
+  - Internals:
+      - internals/index.md
+      - internals/old-data.md
 
 markdown_extensions:
   - admonition
@@ -122,6 +123,7 @@ plugins:
       redirect_maps:
         explanation/architecture.md: internals/architecture.md
         explanation/failure-modes.md: internals/failure-modes.md
+        how-to/upgrading-older.md: how-to/upgrading.md
         reference/admin.md: how-to/admin.md
         reference/approvals.md: how-to/approvals.md
         reference/benchmarks.md: internals/benchmarks.md
