@@ -2,6 +2,8 @@
 
 By default, models are kept in SQLite and jobs in a journal, both under ``var/``. If ``DATABASE_URL`` is set,
 both are stored in PostgreSQL. ``python3 -m example_project --storage postgres`` sets that variable for you.
+
+There is no ``BELAY`` setting, because the default database decides where jobs are stored.
 """
 
 from __future__ import annotations
@@ -9,21 +11,15 @@ from __future__ import annotations
 import os
 import secrets
 from pathlib import Path
-from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from django_belay.testing.postgres import parse_url
-
 BASE_DIR = Path(__file__).resolve().parent
-
-
 VAR_DIR = Path(os.environ.get("BELAY_EXAMPLE_VAR") or BASE_DIR / "var")
-JOURNAL = VAR_DIR / "belay"
 
 
 def _postgres(url: str) -> dict[str, object]:
-    options = conninfo_to_dict(parse_url(url, variable="DATABASE_URL"))
+    options = conninfo_to_dict(url)
     connection = {key.upper(): str(options.pop(key, "")) for key in ("host", "port", "user", "password")}
     return {
         "ENGINE": "django.db.backends.postgresql",
@@ -39,7 +35,7 @@ def _sqlite() -> dict[str, object]:
     VAR_DIR.mkdir(parents=True, exist_ok=True)
     # Take the write lock when a transaction begins, so that concurrent workers wait instead of failing.
     options = {"timeout": 30, "transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=wal"}
-    return {"ENGINE": "django.db.backends.sqlite3", "NAME": VAR_DIR / "example.sqlite3", "OPTIONS": options}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": VAR_DIR / "db.sqlite3", "OPTIONS": options}
 
 
 DEBUG = True
@@ -85,27 +81,3 @@ LOGIN_URL = "admin:login"
 STATIC_URL = "static/"
 USE_TZ = True
 TIME_ZONE = "UTC"  # Matches the timestamps that the belay commands print.
-
-BELAY: dict[str, Any] = {
-    "DEFAULTS": "1.5",
-    "QUEUES": {"default": 4, "index": 4, "ai": {"limit": 4, "global_limit": 6}},
-    # These intervals are short so that the demo quickly reclaims the jobs of the worker it kills.
-    "LEASE_TTL": 3,
-    "SWEEP_INTERVAL": 1,
-    "SHUTDOWN_GRACE": 5,
-    "CRONS": {
-        # To run this schedule now: python3 -m example_project belay_cron run nightly-refresh
-        "nightly-refresh": {
-            "expression": "0 3 * * *",
-            "kind": "codesearch.refresh_index",
-            "catch_up": "none",
-        },
-    },
-}
-if not DATABASE_URL:
-    BELAY["STORAGE"] = {
-        "BACKEND": "django_belay.storage.journal",
-        # validated_filesystem lets the demo run on any file system. Before using it for real data, read
-        # docs/reference/settings.md.
-        "OPTIONS": {"directory": JOURNAL, "validated_filesystem": True},
-    }

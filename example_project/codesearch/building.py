@@ -22,7 +22,7 @@ State = IndexVersion.State
 
 #: On PostgreSQL, an atomic step is recorded in the same transaction as its model changes. The journal can't
 #: join that transaction, so a crash may repeat a step. The steps below are idempotent for that reason.
-ATOMIC = "STORAGE" not in settings.BELAY
+ATOMIC = bool(settings.DATABASE_URL)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from django_belay import Budget, approvals, job, step
+from django_belay import Budget, approvals, job, schedules, step
 
 from . import building
 from .models import IndexVersion
 
 #: Less than a day, so that an unreviewed version expires before the next nightly build.
 APPROVAL_TIMEOUT = timedelta(hours=20)
+SCHEDULE = "nightly-refresh"
 
 
-@job(queue="default")
+@job
 def mark_failed(job_id: int) -> None:
     """Mark the version that a failed job was building. This undoes nothing, so that job can still be retried."""
     versions = IndexVersion.objects.filter(job_id=job_id, state=IndexVersion.State.BUILDING)
     versions.update(state=IndexVersion.State.FAILED)
 
 
-@job(queue="default", max_attempts=10, unique="build", on_failure=mark_failed)
+@job(max_attempts=10, unique="build", on_failure=mark_failed)
 def build_index(ctx, full: bool = False) -> dict:
     """Build a new index version and publish it once it is approved.
 
@@ -47,14 +48,14 @@ def build_index(ctx, full: bool = False) -> dict:
     return {"version": version, "state": state, **totals}
 
 
-@job(queue="index", max_attempts=10)
+@job(max_attempts=10)
 def index_package(version: int, package: str, files: list[str]) -> dict:
     """Index a package with one step per file, so that a retry continues at the first unfinished file."""
     terms = [building.index_file(version, path) for path in files]
     return {"package": package, "files": len(terms), "terms": sum(terms)}
 
 
-@job(queue="ai", max_attempts=3, budget=Budget(usd="0.05"))
+@job(max_attempts=3, budget=Budget(usd="0.05"))
 def describe_package(package: str, files: list[str]) -> dict:
     """Summarize each file with an agent, whose model requests and tool calls are steps.
 
@@ -66,10 +67,18 @@ def describe_package(package: str, files: list[str]) -> dict:
     return {"package": package, "described": sum(bool(summary.text) for summary in summaries)}
 
 
-@job(queue="default", max_attempts=3)
+@job(max_attempts=3)
 def refresh_index() -> dict:
-    """Start a build if any file has changed. The ``nightly-refresh`` schedule runs this job."""
+    """Start a build if any file has changed."""
     return start_refresh()
+
+
+def schedule_refresh() -> None:
+    """Run ``refresh_index`` every night. The schedule is stored with the jobs.
+
+    To run it now: ``python3 -m example_project belay_cron run nightly-refresh``
+    """
+    schedules.put(SCHEDULE, "0 3 * * *", refresh_index, catch_up="none")
 
 
 @step(atomic=building.ATOMIC)

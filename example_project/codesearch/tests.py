@@ -20,7 +20,15 @@ from django_belay.exceptions import ApprovalNotPending
 from django_belay.testing import BelayTestMixin
 
 from . import building, source
-from .jobs import APPROVAL_TIMEOUT, build_index, describe_package, index_package, refresh_index
+from .jobs import (
+    APPROVAL_TIMEOUT,
+    SCHEDULE,
+    build_index,
+    describe_package,
+    index_package,
+    refresh_index,
+    schedule_refresh,
+)
 from .models import IndexVersion, Posting
 from .search import find, published_version, recent_versions
 
@@ -170,8 +178,9 @@ class RefreshTests(IndexTestCase):
 
     def test_schedule_runs_once_per_night(self) -> None:
         clock = self.stop_clock()
+        schedule_refresh()
         crons = self.watch_crons()
-        night = schedules.next_runs("nightly-refresh", count=1)[0]
+        night = schedules.next_runs(SCHEDULE, count=1)[0]
         clock.set(night - timedelta(minutes=1))
         self.assertEqual(crons.fire(), [])
         clock.set(night)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-STOP_TIMEOUT_S = 15  # Longer than SHUTDOWN_GRACE.
+STOP_TIMEOUT_S = 25  # Longer than the default SHUTDOWN_GRACE.
 
 Process = subprocess.Popen[bytes]
 

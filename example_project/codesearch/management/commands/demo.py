@@ -29,20 +29,21 @@ from django_belay.models import Job, Step
 from example_project.codesearch import source
 from example_project.codesearch.building import count_rows
 from example_project.codesearch.jobs import (
+    SCHEDULE,
     build_index,
     describe_package,
     index_package,
     refresh_index,
+    schedule_refresh,
 )
 from example_project.codesearch.management import processes
 from example_project.codesearch.models import IndexedFile, IndexVersion
 from example_project.codesearch.search import find
 
-USES_JOURNAL = "STORAGE" in settings.BELAY
+USES_JOURNAL = not settings.DATABASE_URL
 LOG = settings.VAR_DIR / "demo.log"
 POLL_INTERVAL_S = 0.1
 BAR_FORMAT = "   {percentage:3.0f}% |{bar:40}| {n}/{total} files"
-SCHEDULE = "nightly-refresh"
 DESCRIBED_PACKAGES = ("django.core", "django.db")
 NEW_TERM = "belayed"  # Doesn't occur in Django's source.
 EDITED_FILES = ("shortcuts.py", "db/models/query.py", "core/signing.py", "core/new_module.py")
@@ -81,8 +82,9 @@ class Command(BaseCommand):
                 if USES_JOURNAL:
                     self.start_journal_owner()
                 for _ in range(workers):
-                    self.workers.append(processes.start("belay_worker", log=LOG))
+                    self.workers.append(processes.start("belay_worker", "--concurrency=4", log=LOG))
                 self.cancel_previous_demo()
+                schedule_refresh()
                 version = self.show_build(kill_worker=not no_kill)
                 self.show_approval(version, search)
                 self.show_refresh(directory)
@@ -131,6 +133,7 @@ class Command(BaseCommand):
             self.start_journal_owner()
         else:
             self.write(f"   Killed a worker (kill -9) after {files_done} files.")
+        self.write("   Its jobs are retried once their leases have expired, which takes about 30 seconds.")
         return killed_at
 
     def show_recovery(self, handle: JobHandle, killed_at: datetime) -> None:
@@ -257,7 +260,7 @@ class Command(BaseCommand):
             raise CommandError(f"Timed out waiting for {description}. Increase --timeout or see {LOG}")
         if self.workers and all(worker.poll() is not None for worker in self.workers):
             raise CommandError(f"All workers exited while the demo was waiting for {description}. See {LOG}")
-        if handle is not None and handle.refresh().state in ("failed", "cancelled"):
+        if handle is not None and handle.refresh().state in ("failed", "cancelled", "paused"):
             raise CommandError(f"Job {handle.id} did not succeed ({handle.state}): {handle.job.errors[-1:]}")
 
     def write_heading(self, text: str) -> None:
