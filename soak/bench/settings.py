@@ -8,7 +8,7 @@ USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {"default": json.loads(os.environ["BELAY_BENCH_DATABASE"])}
 INSTALLED_APPS = ["django_belay", "soak.bench"]
-BELAY = {"DEFAULTS": "1.5", **json.loads(os.environ.get("BELAY_BENCH_OPTIONS", "{}"))}
+BELAY = json.loads(os.environ.get("BELAY_BENCH_OPTIONS", "{}"))
 _LOG_LEVEL = os.environ.get("BELAY_BENCH_LOG", "WARNING")
 LOGGING = {
     "version": 1,

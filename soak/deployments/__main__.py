@@ -31,7 +31,6 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--storage", choices=["postgres", "journal"], default="postgres", help="the storage backend")
     add("--orders", type=int, default=MAX_ORDERS, help=f"the number of orders, at least {MIN_ORDERS}")
-    add("--no-freeze", action="store_true", help="fail jobs instead of freezing them, so that the test fails")
     add("--keep", action="store_true", help="keep the logs of the workers and the commands")
     add_postgres_option(parser)
     args = parser.parse_args()
@@ -47,7 +46,6 @@ def run(args: argparse.Namespace, bank: Bank, stack: ExitStack) -> Observations:
     else:
         stack.callback(shutil.rmtree, directory)
     os.environ["SOAK_BANK_PORT"] = str(stack.enter_context(serve(bank)))
-    os.environ["SOAK_NO_FREEZE"] = "1" if args.no_freeze else ""
     if args.storage == "journal":
         stack.enter_context(journal_site(directory, 1, SETTINGS))
         call_command("migrate", verbosity=0)

@@ -1,4 +1,4 @@
-"""The benchmarks' settings, which select ``DEFAULTS``, with short delays. ``SOAK_RELEASE`` selects the jobs' code."""
+"""The benchmarks' settings, with short delays. ``SOAK_RELEASE`` selects the jobs' code."""
 
 import os
 
@@ -16,7 +16,5 @@ BELAY |= {
     "SWEEP_INTERVAL": 1,
     "SHUTDOWN_GRACE": 1,
 }
-if os.environ.get("SOAK_NO_FREEZE"):
-    BELAY |= {"STRICT_REPLAY": True, "FREEZE_ON_ERROR": False}
 if DATABASES["default"]["ENGINE"].endswith("sqlite3"):
     DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}

@@ -1,4 +1,4 @@
-"""The benchmarks' settings, which select ``DEFAULTS``, with a fair queue and the API's rate limit."""
+"""The benchmarks' settings, with a fair queue and the API's rate limit."""
 
 import json
 import os

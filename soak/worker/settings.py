@@ -15,7 +15,6 @@ USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django_belay", "soak.worker"]
 BELAY: dict[str, Any] = {
-    "DEFAULTS": "1.5",
     "QUEUES": {"default": 20, "children": 20, "flow": 10, "features": 20, "stays": 20, "keyed": 20},
     "PROCESSES": int(os.environ.get("SOAK_PROCESSES", "1")),
     "LEASE_TTL": 6,

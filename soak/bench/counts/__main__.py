@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
+import runpy
 import shutil
 import signal
 import sys
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from soak.bench.counts.measure import Counts, build_clock, measure
-from soak.bench.counts.workloads import SETTINGS_OF_1_3, WORKLOADS
+from soak.bench.counts.workloads import WORKLOADS
 from soak.bench.figures import print_header, print_row
 from soak.bench.peers import servers
 from soak.bench.peers.deployment import Testbed
@@ -35,6 +35,10 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"Unknown workloads: {', '.join(unknown)}.")
     if not (args.source / "django_belay").is_dir():
         parser.error(f"There is no django_belay package in {args.source}.")
+    try:
+        args.settings = get_recommended_settings(args.source) | args.settings
+    except (OSError, ValueError) as error:
+        parser.error(str(error))
     needs_redis = any(WORKLOADS[name].case.needs_redis for name in args.names)
     if missing := [
         tool for tool in ["valgrind", "cc"] + ["redis-server"] * needs_redis if not shutil.which(tool)
@@ -55,19 +59,19 @@ def print_counts(name: str, counts: Counts, baseline: Counts | None) -> None:
 
 
 def get_recommended_settings(source: Path) -> dict[str, Any]:
-    """Return the settings that a version's README starts with. A version rejects the ``DEFAULTS`` of a later one."""
-    tables = source / "django_belay/conf/_defaults.py"
-    if not tables.exists():
-        return dict(SETTINGS_OF_1_3)
-    return {"DEFAULTS": re.findall(r'^    "([0-9.]+)": \{$', tables.read_text(), re.MULTILINE)[-1]}
+    """Return the settings that a version's README starts with. Raise ``ValueError`` for one before 1.5."""
+    version = runpy.run_path(str(source / "django_belay/_version.py"))["__version__"]
+    release = tuple(map(int, version.split(".")[:2]))
+    if release < (1, 5):
+        raise ValueError(f"Version {version} can't be counted. Use 1.5 or later.")
+    return {"DEFAULTS": "1.5"} if release == (1, 5) else {}
 
 
 def main() -> None:
     args = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     baselines = [baseline for name in args.names if (baseline := WORKLOADS[name].baseline)]
-    settings = get_recommended_settings(args.source) | args.settings
-    workloads = {name: WORKLOADS[name].with_settings(settings) for name in [*baselines, *args.names]}
+    workloads = {name: WORKLOADS[name].with_settings(args.settings) for name in [*baselines, *args.names]}
     systems = [workload.case.system for workload in workloads.values()]
     interpreters = {
         system.name: install(system, sys.executable) if system is ASYNCPG else Path(sys.executable)

@@ -9,13 +9,6 @@ from typing import Any
 from soak.bench.peers.deployment import Case
 from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DRIVERS, System
 
-#: What the README of 1.3 has in place of ``DEFAULTS``, which that release rejects.
-SETTINGS_OF_1_3 = {
-    "DEFAULTS": None,
-    "STRICT_REPLAY": "freeze",
-    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
-    "JOB_LOGS": True,
-}
 #: The jobs that are left after the counted ones, so that no worker sees the end of the backlog.
 SPARE_JOBS = 100
 
@@ -60,10 +53,7 @@ def _repeat(description: str, system: System, function: str, job: str = "noop") 
     return Workload(description, case, f"{DRIVERS} {system.driver} {function}", warm_up=50, jobs=100)
 
 
-def _with_loggers(**belay: Any) -> System:
-    return replace(BELAY, settings={"BENCH_LOGGERS": 1_500, "BELAY": belay})
-
-
+_WITH_LOGGERS = replace(BELAY, settings={"BENCH_LOGGERS": 1_500})
 _PREFORK: dict[str, Any] = {
     "warm_up": 120,
     "jobs": 160,
@@ -79,8 +69,7 @@ WORKLOADS = {
     "typical": _drain("Job that also reads the cache and logs a line", BELAY, "typical", jobs=100),
     "celery-typical": _drain("That job as a task on Celery with Redis", CELERY, "typical", **_PREFORK),
     "noop": _drain("No-op job", BELAY, "noop"),
-    "loggers": _drain("No-op job, with 1,500 loggers", _with_loggers(), "noop"),
-    "loggers-plain": _drain("That job without `DEFAULTS`", _with_loggers(DEFAULTS=None), "noop"),
+    "loggers": _drain("No-op job, with 1,500 loggers", _WITH_LOGGERS, "noop"),
     "pgqueuer-noop": _drain("No-op job on PGQueuer", ASYNCPG, "noop"),
     "celery-noop": _drain("No-op task on Celery with Redis", CELERY, "noop", **_PREFORK),
     "step": _drain("Step, in a job with ten", BELAY, "steps", warm_up=60, jobs=40),

@@ -31,8 +31,6 @@ from soak.bench.site import ROOT
 from soak.distance import Distance
 from soak.proxy import dial
 
-#: The README's value of ``BELAY["DEFAULTS"]``.
-DEFAULTS = "1.5"
 DISTANCE_MS = 2
 DISTANT, PERSISTENT = f", {DISTANCE_MS} ms away", ", persistent connections"
 LIMITS: Mapping[str, Mapping[str, Any]] = {
@@ -241,7 +239,7 @@ class Testbed:
         database = {"HOST": HOST, "PORT": port, "USER": "postgres", "NAME": name}
         database["CONN_MAX_AGE"] = None if case.is_persistent else 0
         queues = {"default": {"limit": case.concurrency, **LIMITS[case.limit]}}
-        belay = {"DEFAULTS": DEFAULTS, "QUEUES": queues, **system.settings.get("BELAY", {})}
+        belay = {"QUEUES": queues, **system.settings.get("BELAY", {})}
         if system is JOURNAL:
             options = {"directory": str(self.directory / name / "journal"), "validated_filesystem": True}
             belay["STORAGE"] = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
@@ -249,8 +247,7 @@ class Testbed:
             "DATABASES": {"default": {"ENGINE": "django.db.backends.postgresql", **database}},
             "INSTALLED_APPS": [*(system.apps or ()), DRIVERS],
             **system.settings,
-            # An earlier release rejects a key that it doesn't know, even without a value.
-            "BELAY": {key: value for key, value in belay.items() if value is not None},
+            "BELAY": belay,
         }
 
     def _execute(self, statement: str, *names: str) -> None:

@@ -18,7 +18,7 @@ import psycopg
 
 from soak.bench.figures import describe_commit, describe_processor
 from soak.bench.peers import servers
-from soak.bench.peers.deployment import DEFAULTS, Case, Testbed
+from soak.bench.peers.deployment import Case, Testbed
 from soak.bench.peers.environments import install, output, versions
 from soak.bench.peers.measurements import Metrics
 from soak.bench.peers.results import Results, format_number
@@ -50,7 +50,7 @@ def run(
     results = Results.load(path)
     with servers.postgres(postgres) as port, tempfile.TemporaryDirectory(prefix="belay-bench-") as directory:
         testbed = Testbed(port, Path(directory), interpreters)
-        setup = _describe_machine(testbed) | {"Scale": f"{scale:g}", "`DEFAULTS`": DEFAULTS}
+        setup = _describe_machine(testbed) | {"Scale": f"{scale:g}"}
         for done, total in testbed.build_templates(cases):
             report(f"Filled {done} of {total} backlogs")
         durations: dict[str, float] = {}
