@@ -914,7 +914,7 @@ def test_mismatch_freezes_a_task_and_an_isolated_job_without_reporting_a_failure
         def on_error(request, error, traceback):
             note("errback")
     """
-    create(project, tasks, STRICT_REPLAY="freeze", QUEUES={"celery": 1, "default": 1})
+    create(project, tasks, QUEUES={"celery": 1, "default": 1})
     call(project, "order.apply_async(task_id='a', link_error=on_error.s()); isolated.enqueue()")
     project.work()
     project.write("bad release")
@@ -923,7 +923,7 @@ def test_mismatch_freezes_a_task_and_an_isolated_job_without_reporting_a_failure
     assert summary(project) == [("order", "paused", 0), ("isolated", "paused", 0)]
     assert call(project, "print(AsyncResult('a').ready())").strip() == "False"
     (project.path / "bad release").unlink()
-    project.manage("belay_jobs", "unfreeze", "--mismatched")
+    project.manage("belay_jobs", "unfreeze", "--auto-frozen")
     project.work()
     assert summary(project) == [("order", "succeeded", 1), ("isolated", "succeeded", 1)]
     assert project.notes() == ["charge", "charge"]

@@ -514,7 +514,7 @@ def test_job_log_has_the_messages_of_a_task_logger(project, isolation):
             get_task_logger(__name__).warning("%s is low", item)
             print(item, "was printed")
     """
-    create(project, tasks, "BELAY['JOB_LOGS'] = True", celery={"ISOLATION": isolation})
+    create(project, tasks, celery={"ISOLATION": isolation})
     call(project, "speak.delay('ink'); speak.delay('paper')")
     project.work()
     for job_id, item in (("1", "ink"), ("2", "paper")):

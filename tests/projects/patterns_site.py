@@ -5,7 +5,7 @@ import signal
 from contextlib import suppress
 from datetime import timedelta
 
-from tests.integration.repository.examples import RECOMMENDED
+from tests.integration.repository.examples import BASE_SETTINGS
 from tests.integration.repository.tutorial import blocks
 from tests.integration.workers import owner_pid
 from tests.prerequisites import ROOT
@@ -292,7 +292,7 @@ class Site:
         self.project.create(
             migrate=False,
             settings=SETTINGS.format(apps=apps, documented=documented),
-            **RECOMMENDED,
+            **BASE_SETTINGS,
             CLOCK="shop.clock.Clock",
             BACKOFF=[0.1],
             RETENTION=dict.fromkeys(["succeeded", "failed", "cancelled"]),

@@ -75,7 +75,7 @@ def test_job_with_work_to_undo_is_frozen(project):
             charge()
             sys.exit(0)
     """
-    project.create(jobs, FREEZE_ON_ERROR=True)
+    project.create(jobs)
     project.python("order.enqueue()")
     project.work()
     assert [(job["state"], len(job["errors"])) for job in project.jobs()] == [("paused", 1)]

@@ -257,7 +257,7 @@ MIDDLEWARE = """
 )
 def test_local_variables_are_freed(project, settings, middleware):
     queues = {"default": 40, "chunks": 2, "items": 2}
-    options = {"QUEUES": queues, "CONCURRENCY": 40, "MIDDLEWARE": middleware, "JOB_LOGS": bool(middleware)}
+    options = {"QUEUES": queues, "CONCURRENCY": 40, "MIDDLEWARE": middleware}
     project.create(JOBS + MIDDLEWARE * bool(middleware), settings, **options)
     kinds = project.python("for kind in CASES: kind.enqueue(); print(kind.kind)").split()
     project.start_worker()
@@ -405,7 +405,7 @@ def test_sentry_gets_the_variables_of_failed_steps(project):
             sentry_sdk.capture_exception(errors[0])
             raise errors[1]
     """
-    project.create(jobs, SENTRY, JOB_LOGS=True)
+    project.create(jobs, SENTRY)
     project.python("fails.enqueue(); async_fails.enqueue(); reports_later.enqueue()")
     project.start_worker()
     project.until(lambda: len(project.notes()) == 4)

@@ -1,4 +1,4 @@
-"""django-tenants: the lists of apps, and the middleware that the manual gave up to version 1.3."""
+"""django-tenants: the lists of apps, and a project's own middleware for tenants."""
 
 import pytest
 

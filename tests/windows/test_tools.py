@@ -133,7 +133,7 @@ PRINTED = NAME.encode("mbcs", "backslashreplace").decode("mbcs")
 def test_commands_and_admin(project):
     """These share one project, which takes most of the time to set up."""
     project.write("urls.py", URLS)
-    project.create(JOBS, SETTINGS, JOB_LOGS=True)
+    project.create(JOBS, SETTINGS)
     project.python(ENQUEUE)
     log = project.manage("belay_worker", "--until-empty")
     assert f"ValueError: {PRINTED}" in log

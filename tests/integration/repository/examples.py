@@ -48,7 +48,7 @@ HANDLES = (django_belay.JobHandle, WorkflowHandle, BatchHandle)
 CONTEXTS = (django_belay.JobContext, django_belay.AsyncJobContext, django_belay.ChunkContext)
 JOB_OPTIONS = {*JobOptions.__slots__, "kind", "aliases"}
 #: The only assignment to ``BELAY`` in the manual. Every other example adds to it.
-RECOMMENDED = {"DEFAULTS": "1.5", "QUEUES": {"default": 10}}
+BASE_SETTINGS = {"QUEUES": {"default": 10}}
 #: The settings to which several pages add entries.
 EARLIER = {
     "QUEUES": {"default": 10, "earlier": 1},
@@ -103,7 +103,7 @@ class PageChecker:
     imported: dict[str, Any] = field(default_factory=dict)
     used: dict[str, int] = field(default_factory=dict)
     errors: list[tuple[int, str]] = field(default_factory=list)
-    settings: dict[str, Any] = field(default_factory=RECOMMENDED.copy)
+    settings: dict[str, Any] = field(default_factory=BASE_SETTINGS.copy)
 
     def all_errors(self) -> list[tuple[int, str]]:
         missing = [
@@ -215,15 +215,15 @@ class PageChecker:
         self.errors.append((node.lineno, f"{ast.unparse(node)[:80]}: {message}"))
 
     def _check_settings(self, node: ast.stmt) -> None:
-        """Paste a statement after the recommended settings, and after those of a project that has more."""
+        """Paste a statement after the base settings, and after those of a project that has more."""
         code = ast.unparse(node)
-        if code == f"BELAY = {RECOMMENDED!r}":
+        if code == f"BELAY = {BASE_SETTINGS!r}":
             return
         try:
             self.settings = _paste(code, self.settings)
             after = _paste(code, EARLIER)
         except KeyError as error:
-            self.errors.append((node.lineno, f"BELAY: {error} is not in the recommended settings"))
+            self.errors.append((node.lineno, f"BELAY: {error} is not in the base settings"))
             return
         for problem in conf.read(self.settings)[1]:
             self.errors.append((node.lineno, f"BELAY: {problem}"))

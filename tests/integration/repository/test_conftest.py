@@ -124,7 +124,7 @@ def test_affected_runs_follow_committed_uncommitted_and_new_files(tmp_path, monk
         ("django_belay/db/outbox/__init__.py", "processes"),
         ("django_belay/engine/durable/durable_run.py", "processes"),
         ("django_belay/records/reserved.py", "processes"),
-        ("django_belay/storage/journal/legacy/client.py", "processes"),
+        ("django_belay/storage/journal/rpc/client.py", "processes"),
         ("django_belay/storage/postgres/store.py", "processes"),
     ],
 )

@@ -99,7 +99,7 @@ def test_code_examples_match_the_api(page: Path) -> None:
         ("```python\nBELAY['QUEUE'] = 3\n```", "QUEUE"),
         ("```python\nBELAY = {'ALERTS': True}\n```", "discards earlier values of QUEUES, CRONS"),
         ("```python\nBELAY['QUEUES'] = {'mail': 2}\n```", "discards earlier values of QUEUES"),
-        ("```python\nBELAY['META'] += ['shop.meta']\n```", "'META' is not in the recommended settings"),
+        ("```python\nBELAY['META'] += ['shop.meta']\n```", "'META' is not in the base settings"),
         ("```console\n$ manage.py belay_queue stop ai\n```", "invalid choice: 'stop'"),
         ("```sh\nls | xargs python manage.py belay_replay --fast\n```", "unrecognized arguments: --fast"),
     ],

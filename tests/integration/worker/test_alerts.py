@@ -239,7 +239,7 @@ def test_old_divergence_does_not_hide_the_next(cluster):
         assert len(cluster.run(90)) == expected
 
 
-#: An entry as release 1.3 stores it. That release rejects other fields.
+#: An entry as release 1.3 stores it.
 OLD_ENTRY = {
     "level": "warning",
     "text": "Announced.",
@@ -264,15 +264,6 @@ def test_upgrade_announces_only_failures_that_the_earlier_release_did_not_see(cl
     if fails != "before":
         cluster.fail()
     assert len(cluster.run(150)) == (fails != "before")
-
-
-def test_earlier_release_can_take_over(cluster):
-    cluster.fail()
-    cluster.run(90)
-    rows = storage().find_signal([ALERTS_SCOPE], "seen").payload
-    assert all(values.keys() == OLD_ENTRY.keys() for _, values in rows)
-    # It would announce the recovery of any other announced key.
-    assert [key for key, values in rows if values["is_announced"]] == ["failing:shop.payout"]
 
 
 def test_level_that_flaps_is_announced_once():

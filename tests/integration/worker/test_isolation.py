@@ -153,6 +153,6 @@ def test_running_worker_picks_up_new_queues_and_pause_signals(site: Site, start_
 
 def test_log_survives_the_death_of_the_process(start_worker: StartWorker) -> None:
     handle = jobs.logs_and_dies.enqueue()
-    assert start_worker("--until-empty", JOB_LOGS=True).wait() == 0
+    assert start_worker("--until-empty").wait() == 0
     lines = Tail.decode(*storage().get_logs([handle.id])).lines
     assert [(line.attempt, line.message.text) for line in lines] == [(1, "last words"), (2, "last words")]

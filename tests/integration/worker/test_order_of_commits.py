@@ -21,7 +21,7 @@ from tests.behaviour.workbench import Workbench
 @pytest.fixture
 def bench(transactional_db) -> Iterator[Workbench]:
     storage = db.storage_for_worker(pool_size=3)
-    bench = Workbench(storage, SimClock(), backoff=[0], strict_replay=True)
+    bench = Workbench(storage, SimClock(), backoff=[0])
     bench.hook(watch_transactions=project_hooks().watch_transactions)
     yield bench
     storage.close()

@@ -4,7 +4,7 @@
 - Other ``python`` blocks and ``sh`` blocks run in order, in one shell process that has the names of ``shop/jobs.py``.
 - ``console`` blocks show commands that run forever or need another program. ``test_docs.py`` checks their syntax.
 
-The project has the README's settings. Its ``shop`` app stands for the reader's code: a test writes the models and
+The project has the tutorial's settings. Its ``shop`` app stands for the reader's code: a test writes the models and
 services that its page uses.
 """
 
@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.repository.examples import RECOMMENDED
+from tests.integration.repository.examples import BASE_SETTINGS
 from tests.integration.repository.tutorial import blocks
 from tests.prerequisites import ROOT
 from tests.projects.shell import Shell
@@ -52,7 +52,7 @@ class Guide:
     def open(self, page, *, files=None, jobs="", settings="", worker=True):
         """Write the project. ``files``, ``jobs`` and ``settings`` come before the page's own code."""
         project = self.project
-        project.create(jobs, settings, migrate=False, IDLE_POLL=0.05, **RECOMMENDED)
+        project.create(jobs, settings, migrate=False, IDLE_POLL=0.05, **BASE_SETTINGS)
         for name, text in (files or {}).items():
             project.write(name, text)
         for block in blocks(GUIDES / page):

@@ -14,7 +14,7 @@ def test_readme(project, database):
     jobs, _install, settings, commands, usage, _demo = (block.text for block in blocks(ROOT / "README.md"))
     if database == "sqlite":
         project.database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(project.path / "db.sqlite3")}
-    project.create(settings=f'INSTALLED_APPS = ["shop"]\n{settings}', migrate=False)
+    project.create(settings=f'del BELAY\nINSTALLED_APPS = ["shop"]\n{settings}', migrate=False)
     project.write("shop/jobs.py", jobs)
     assert [shlex.split(line, comments=True) for line in commands.splitlines()] == [
         ["python", "manage.py", "migrate"],

@@ -59,22 +59,18 @@ def test_job_attempts_and_step_attempts_combine(guide):
     """
     open_page(guide, jobs=jobs)
     guide.execute("""
-        from django.conf import settings
-        from django.test import override_settings
         from django_belay.testing import drain
 
-        def count_calls(function, **changes):
+        def count_calls(function):
             warehouse.calls.clear()
-            with override_settings(BELAY=settings.BELAY | changes):
-                handle = function.enqueue(7)
-                drain(with_scheduled=True)
+            handle = function.enqueue(7)
+            drain(with_scheduled=True)
             assert handle.refresh().state == "failed"
             return len(warehouse.calls)
 
         variants = [fulfill.using(max_attempts=attempts) for attempts in (4, 20, 1)]
     """)
     assert guide("[count_calls(one) for one in variants]") == [6, 22, 1]
-    assert guide("[count_calls(one, DEFAULTS=None) for one in variants]") == [4, 20, 1]
     assert guide("count_calls(step_gives_up), count_calls(job_gives_up)") == [4, 1]
 
 
