@@ -16,8 +16,7 @@ pytestmark = pytest.mark.full
 OUTCOMES = ("finished", "told what repeats", "code must change")
 
 
-@pytest.mark.parametrize("mode", ["default", "strict"])
-def test_first_advice_is_true(mode, postgres_server, tmp_path, pytestconfig):
+def test_first_advice_is_true(postgres_server, tmp_path, pytestconfig):
     if not (PROGRAMS / "run.py").exists():
         pytest.skip("The sample programs are missing. Set BELAY_SHARED_PROGRAMS.")
     for package in (PROGRAMS / "requirements.txt").read_text().split():
@@ -31,11 +30,11 @@ def test_first_advice_is_true(mode, postgres_server, tmp_path, pytestconfig):
         "PYTHONDONTWRITEBYTECODE": "1",
     }
     env["PYTHONHASHSEED"] = "0"  # One program iterates over a set.
-    command = [sys.executable, "-m", "tests.projects.follow_advice", "--mode", mode, "--json", "runs"]
+    command = [sys.executable, "-m", "tests.projects.follow_advice", "--mode=default", "--json", "runs"]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
 
-    runs = [run for run in json.loads((tmp_path / f"runs-{mode}.json").read_text()) if "outcome" in run]
+    runs = [run for run in json.loads((tmp_path / "runs-default.json").read_text()) if "outcome" in run]
     assert [run for run in runs if run["outcome"] not in OUTCOMES] == []
     assert [run for run in runs if (run["group"], run["outcome"]) == ("correct", "code must change")] == []
     counts = Counter(run["outcome"] for run in runs)

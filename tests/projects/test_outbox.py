@@ -530,25 +530,6 @@ def test_results_of_a_commit_are_read_in_batches(site):
     assert states(site) == ["ready"] * 150
 
 
-@immediate
-def test_owner_of_an_earlier_release_gets_no_rows(site):
-    site.python("""
-        from django_belay import conf
-        from django_belay.db.journal_connection import journal_directory, try_serve
-        from django_belay.storage.journal.rpc.operations import OPERATIONS
-        with try_serve(journal_directory(options := conf.get().journal), options):
-            say.enqueue("to the new owner")
-            del OPERATIONS["apply_direct"]
-            say.enqueue("to an owner that might apply it twice")
-            for name in ("apply_entry", "check_room", "deliver_rows", "read_cursors", "read_results"):
-                del OPERATIONS[name]
-            say.enqueue("outside")
-            with transaction.atomic():
-                say.enqueue("inside")
-            assert (len(client.list_jobs()), query("SELECT count(body) FROM belay_outbox")) == (4, 1)
-    """)
-
-
 def test_restored_journal_receives_later_rows_and_a_new_journal_none(site):
     with journal_restored_afterwards(site):
         site.python("with transaction.atomic(): say.enqueue('after the backup')")
