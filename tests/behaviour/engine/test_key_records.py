@@ -166,7 +166,7 @@ def test_key_is_withheld_from_a_run_that_has_lost_its_lease(driver):
 def test_record_of_a_run_that_has_lost_its_lease_is_overwritten(driver):
     sent = []
 
-    @step
+    @step(max_attempts=1)  # The record of a failed attempt would keep the call from moving.
     def charge():
         stale = {"key": ["charge#1", "charge#1", "", "other arguments"]}
         driver.record({f"{CALL_KEY}charge#1:1": Header().wrap(stale)})
