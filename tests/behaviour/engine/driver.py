@@ -42,10 +42,18 @@ class Driver:
 
     def finish(self):
         for _ in range(30):
-            if self.run().finished_at:
+            if self.run().finished_at or self.row.state == "paused":
                 break
         assert self.row.state == "succeeded", self.row.errors
         return envelope.decode(self.row.result)
+
+    def run_until_frozen(self):
+        """Run the job until it freezes, and return the message of its last error."""
+        for _ in range(30):
+            if self.run().finished_at or self.row.state == "paused":
+                break
+        assert self.row.state == "paused", self.row.errors
+        return self.row.errors[-1]["error"]
 
     def signal(self, name, payload):
         self.store.put_signal(f"job:{self.id}", name, payload, now=self.clock.now())

@@ -410,7 +410,7 @@ def test_timed_out_step_can_be_retried_in_same_run(store: Any, clock: Any) -> No
         except TimeoutError:
             return await ctx.step("fetch", fetch)
 
-    row = Workbench(store, clock, strict_steps=True).run_once(job)
+    row = Workbench(store, clock).run_once(job)
     assert (row.state, row.result) == ("succeeded", b"2")
 
 

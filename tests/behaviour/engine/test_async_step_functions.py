@@ -17,6 +17,8 @@ from django_belay.contract.admission import Rate
 from django_belay.engine.durable.step_calls import step_call
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+
 calls = Counter()
 
 
@@ -102,19 +104,19 @@ def test_uncaught_failure_is_retried_although_other_tasks_continued(driver):
 
         try:
             return await asyncio.gather(
-                limited("a", delay=0.05, failures=1), limited("b", delay=0.1), limited("c")
+                limited("a", delay=0.05, failures=3), limited("b", delay=0.1), limited("c")
             )
         finally:
             await asyncio.sleep(0.01)
 
     assert driver.deploy(job).finish() == ["a", "b", "c"]
-    assert calls == {"a": 2, "b": 1, "c": 1}
+    assert calls == {"a": 4, "b": 1, "c": 1}
 
 
 def test_failure_returned_by_gather_is_replayed(driver):
     async def job(ctx):
-        results = await asyncio.gather(pipeline("a", failures=1), work("b"), return_exceptions=True)
-        await asyncio.gather(pipeline("c", failures=1))
+        results = await asyncio.gather(pipeline("a", failures=3), work("b"), return_exceptions=True)
+        await asyncio.gather(pipeline("c", failures=3))
         return [repr(result) for result in results]
 
     assert driver.deploy(job).finish() == ["ConnectionError('a')", "'b'"]
@@ -210,13 +212,13 @@ def test_running_steps_are_charged_after_the_budget_is_exceeded(store, one_owner
     assert (row.state, row.spent_tokens) == ("failed", 20)
 
 
-@pytest.mark.parametrize(("is_caught", "count"), [(False, 2), (True, 1)])
+@pytest.mark.parametrize(("is_caught", "count"), [(False, 4), (True, 3)])
 def test_concurrent_synchronous_step_is_retried_unless_its_failure_was_caught(driver, is_caught, count):
     @sync_to_async
     @step
     def save(item) -> None:
         calls[item] += 1
-        if item != "b" and calls[item] == 1:
+        if item != "b" and calls[item] <= 3:
             raise ConnectionError
 
     async def job():
@@ -224,7 +226,7 @@ def test_concurrent_synchronous_step_is_retried_unless_its_failure_was_caught(dr
         await save("c")
 
     driver.deploy(job).finish()
-    assert (calls["a"], calls["c"]) == (count, 2)
+    assert (calls["a"], calls["c"]) == (count, 4)
 
 
 def test_job_awaits_a_signal_during_a_concurrent_sleep(driver):

@@ -91,7 +91,7 @@ def test_task_that_waits_for_something_else_does_its_work(driver, wait, style):
         branches = [ask(), go()]  # The job also refers to the coroutines, as ctx.first() does.
         await asyncio.gather(*branches)
 
-    assert driver.deploy(in_style(style, job), strict_replay=True).run().await_name == "go"
+    assert driver.deploy(in_style(style, job)).run().await_name == "go"
     assert "worked" in shared
 
 
@@ -172,7 +172,7 @@ def test_tasks_that_wait_for_each_other_park_unreported(driver, name, style):
     async def job():
         await LOCAL_WAITS[name]()
 
-    row = driver.deploy(in_style(style, job), strict_replay=True).run()
+    row = driver.deploy(in_style(style, job)).run()
     assert (row.errors, row.await_name) == ([], "go")
 
 
@@ -188,12 +188,11 @@ def test_garbage_does_not_make_a_local_event_seem_shared(driver, monkeypatch):
         del cycle
         await asyncio.gather(event.wait(), go())
 
-    assert driver.deploy(job, strict_replay=True).run().await_name == "go"
+    assert driver.deploy(job).run().await_name == "go"
 
 
 @pytest.mark.usefixtures("_no_grace")
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_abandoning_a_task_is_a_divergence(driver, is_strict):
+def test_abandoning_a_task_is_a_divergence(driver):
     async def fetch():
         async with shared.setdefault("limit", asyncio.Semaphore(0)):
             await work()
@@ -203,9 +202,9 @@ def test_abandoning_a_task_is_a_divergence(driver, is_strict):
         await asyncio.gather(go(), return_exceptions=True)
         await asyncio.wait(fetches)
 
-    row = driver.deploy(job, strict_replay=is_strict).run()
-    assert row.state == ("failed" if is_strict else "awaiting")
-    assert "'fetch[2]'" in (row.errors[0]["error"] if is_strict else driver.divergences[0])
+    row = driver.deploy(job).run()
+    assert row.state == "paused"
+    assert "'fetch[2]'" in row.errors[0]["error"]
 
 
 @pytest.mark.slow
@@ -227,4 +226,4 @@ def test_copy_of_a_context_does_not_make_a_local_event_seem_shared(driver, monke
         replace_copy()
         await asyncio.gather(event.wait(), ctx.wait_signal("go"))
 
-    assert (driver.deploy(job).run().state, driver.divergences) == ("awaiting", [])
+    assert (driver.deploy(job).run().state, driver.row.errors) == ("awaiting", [])

@@ -21,7 +21,7 @@ def test_signals_keep_their_order_over_several_continuations(driver):
             ctx.continue_as_new(number=number + 1)
         return ctx.first(a=lambda: ctx.wait_signal("a"), b=lambda: ctx.wait_signal("b"))
 
-    driver.deploy(main, strict_replay=True)
+    driver.deploy(main)
     for name in "ba":
         driver.signal(name, name.upper())
         driver.clock.advance(1)
@@ -59,7 +59,7 @@ async def async_race(ctx):
 
 @pytest.mark.parametrize("main", [race, async_race])
 def test_signal_that_lost_a_race_wins_the_next(driver, main):
-    driver.deploy(main, strict_replay=True).run()
+    driver.deploy(main).run()
     driver.clock.advance(2)
     driver.signal("stop", 1)
     assert [follow(driver), follow(driver)] == [{"stop": 1}, {}]

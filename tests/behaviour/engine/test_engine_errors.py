@@ -62,7 +62,7 @@ def test_job_is_retried_and_then_reported(make_child, kind):
 
 @pytest.mark.parametrize("function", [pays, pays_async])
 def test_job_with_work_to_undo_is_frozen(make_child, function):
-    worker = make_child(function, {"backoff": [0.0]}, freeze_on_error=True)
+    worker = make_child(function, {"backoff": [0.0]})
     assert run(worker, "paused") == [["the engine failed: ZeroDivisionError"] * 2]
 
 

@@ -30,6 +30,8 @@ from django_belay.records.reserved import DIVERGED_SCOPE
 from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (
     22,

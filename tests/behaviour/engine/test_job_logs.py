@@ -49,7 +49,7 @@ def run(journal_store, clock):
     """A function that runs a job to its end and returns the texts in its log."""
 
     def run(function):
-        driver = Driver(journal_store, clock).deploy(function, job_logs=True)
+        driver = Driver(journal_store, clock).deploy(function)
         driver.finish()
         return read_texts(journal_store, driver.id)
 
@@ -72,7 +72,7 @@ def spy(store, name, **options):
 def test_log_spans_attempts_with_one_write_per_run(driver):
     logger.handlers = [logging.NullHandler()]  # pytest-xdist cannot report a captured surrogate.
 
-    @step(name="charge", ignore_args=["login"])
+    @step(name="charge", max_attempts=1, ignore_args=["login"])
     def charge(amount, api_key, login):
         logger.warning("charging \0\ud800")
         if driver.row.attempt == 1:
@@ -86,7 +86,7 @@ def test_log_spans_attempts_with_one_write_per_run(driver):
 
     driver.clock.advance(1)  # A run can then tell that it is the first.
     with spy(driver.store, "get_logs") as reads, spy(driver.store, "put_logs") as writes:
-        driver.deploy(job, job_logs=True).finish()
+        driver.deploy(job).finish()
     assert [(attempt, one.step, one.text) for _, attempt, one in read(driver.store, driver.id).lines] == [
         (1, "", "starting"),
         (1, "reserve", "reserving"),
@@ -111,8 +111,8 @@ def test_routine_messages_cost_no_storage_call(run, journal_store, caplog):
     assert reads.call_count == writes.call_count == 0
 
 
-def test_logging_is_untouched_without_the_setting(journal_store, clock):
-    row = Workbench(journal_store, clock).run_once(lambda: logger.warning("hello"))
+def test_logging_is_untouched_if_job_logs_are_off(journal_store, clock):
+    row = Workbench(journal_store, clock, job_logs=False).run_once(lambda: logger.warning("hello"))
     assert read_texts(journal_store, row.id) == []
     assert HANDLER not in logger.handlers
 
@@ -334,9 +334,8 @@ def test_loggers_are_read_only_after_a_change(run, child_name, module_logger):
 
 def test_loggers_are_read_before_each_run_without_the_patch(journal_store, clock, child_name, monkeypatch):
     def run(function):
-        driver = Driver(journal_store, clock).deploy(function, job_logs=True, patch_stdlib=False)
-        driver.finish()
-        return read_texts(journal_store, driver.id)
+        row = Workbench(journal_store, clock, patch_stdlib=False).run_once(function)
+        return read_texts(journal_store, row.id)
 
     child = logging.getLogger(child_name)
     monkeypatch.setattr(logging.Filterer, "__setattr__", object.__setattr__)
@@ -492,10 +491,10 @@ def test_mistake_in_a_call_that_is_only_stored_does_not_fail_the_job(run, module
     assert text.endswith(": paid (could not be logged: KeyError)")
 
 
-def test_info_of_the_context_is_not_even_created_without_the_setting(journal_store, clock, module_logger):
+def test_info_of_the_context_is_not_even_created_if_job_logs_are_off(journal_store, clock, module_logger):
     seen = []
     module_logger.addFilter(seen.append)
-    row = Workbench(journal_store, clock).run_once(lambda ctx: ctx.log.info("paid"))
+    row = Workbench(journal_store, clock, job_logs=False).run_once(lambda ctx: ctx.log.info("paid"))
     assert (row.state, seen) == ("succeeded", [])
 
 
@@ -571,7 +570,7 @@ def test_line_before_a_wait_appears_once_per_call(journal_store, clock):
             logger.warning("waiting")
             ctx.wait_signal(name)
 
-    driver = Driver(journal_store, clock).deploy(job, job_logs=True)
+    driver = Driver(journal_store, clock).deploy(job)
     for name in "abc":
         driver.run()
         driver.signal(name, 1)
@@ -584,7 +583,7 @@ def test_pool_thread_logs_in_its_step(journal_store, clock):
         with ThreadPoolExecutor(1) as pool:
             pool.submit(logger.warning, "pooled")
 
-    row = Workbench(journal_store, clock, job_logs=True).run_once(lambda ctx: ctx.step("fetch", fetch))
+    row = Workbench(journal_store, clock).run_once(lambda ctx: ctx.step("fetch", fetch))
     assert [line.message.step for line in read(journal_store, row.id).lines] == ["fetch"]
 
 
@@ -593,7 +592,7 @@ def test_chunk_shares_one_write_and_the_size_limit(journal_store, clock):
         for _ in range(50):
             logger.warning("x" * 1000)
 
-    bench = Workbench(journal_store, clock, job_logs=True)
+    bench = Workbench(journal_store, clock)
     bench.define(job, chunk=Chunk(size=3))
     ids = [bench.add() for _ in range(3)]
     with spy(journal_store, "put_logs") as writes:
@@ -652,7 +651,7 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
         await asyncio.to_thread(may_finish.wait, 20)
         logger.warning("finished")
 
-    child = make_child(job, job_logs=True)
+    child = make_child(job)
     ids = [child.add(), child.add()]
     child.start()
     eventually(lambda: all(read_texts(store, job_id) for job_id in ids))
@@ -665,7 +664,7 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
 @pytest.mark.parametrize("fault", ["locked", "fails_once", "fails", "hangs"])
 def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, connection, monkeypatch, fault):
     monkeypatch.setattr(log_writer, "CLOSE_S", 0.05 if fault == "hangs" else 60)
-    child = make_child(lambda: logger.warning("hello"), job_logs=True)
+    child = make_child(lambda: logger.warning("hello"))
     job_id, has_succeeded = child.add(), threading.Event()
     effects = {
         "locked": [[job_id], [job_id], mock.DEFAULT],

@@ -99,14 +99,13 @@ def test_names_inside_a_step_function_are_local_to_the_call(driver):
     assert driver.deploy(lambda ctx: [convert(ctx, 1), convert(ctx, 2)]).finish() == [[2], [4]]
 
 
-def test_reuse_of_a_name_from_a_skipped_step_is_logged(driver, caplog):
+def test_reuse_of_a_name_from_a_skipped_step_is_a_divergence(driver):
     def job(ctx):
         for name in "ab":
             ctx.step(name, ctx.step, "inner", int)
             ctx.sleep("pause", 1)
 
-    driver.deploy(job).finish()
-    assert "'inner' twice" in caplog.text
+    assert "'inner' twice" in driver.deploy(job).run_until_frozen()
 
 
 def test_clear_keeps_a_signal_sent_after_the_one_that_was_read(driver):

@@ -10,10 +10,12 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import sync_to_async
 
-from django_belay import current_context, step
+from django_belay import current_context, current_step, step
 from django_belay.contract.actions import Retry
 from django_belay.engine.durable.concurrency import activity, polling
-from django_belay.exceptions import ChildrenFailed, SignalTimeout
+from django_belay.exceptions import ChildrenFailed, RetryAfter, SignalTimeout
+
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
 
 calls = []
 
@@ -160,9 +162,10 @@ def test_exception_of_the_first_branch_is_raised_in_every_run(driver, style):
     driver.deploy(job).run()
     for attempts in (1, 2):
         errors = driver.run().errors
-        assert len(errors) == attempts
+        assert (driver.row.state, len(errors)) == ("failed", attempts)
         assert errors[-1]["type"].endswith(SignalTimeout.__name__)
         driver.signal("x", 1)
+        driver.store.control(Retry(), [driver.id], now=driver.clock.now())
 
 
 def test_races_in_a_loop_have_their_own_winners(driver):
@@ -245,7 +248,7 @@ def test_parallel_saga_undoes_its_bookings_after_a_resume(driver):
                 await work(f"undo {item}")
 
     driver.deploy(job).finish()
-    assert calls == ["flight", "car", "hotel", "undo car", "undo flight"]
+    assert calls == ["flight", "car", *["hotel"] * 3, "undo car", "undo flight"]
 
 
 def test_failure_keeps_its_place_although_it_is_recorded_later(driver):
@@ -326,6 +329,34 @@ def test_background_task_does_not_keep_the_job_running(driver, monkeypatch):
     assert driver.deploy(job).run().await_name == "go"
 
 
+@both_styles
+@pytest.mark.parametrize("winner", ["answer", "flaky"])
+def test_calls_inside_a_step_that_is_backing_off_need_not_be_reached(driver, style, winner):
+    def fail_once():
+        if current_step().attempt == 1:
+            raise RetryAfter(60)
+
+    @step
+    def flaky() -> None:
+        do("nested")
+        fail_once()
+
+    @step
+    async def aflaky() -> None:
+        await work("nested")
+        fail_once()
+
+    call = flaky if style == "sync" else aflaky
+    driver.deploy(racing_job(style, answer=lambda ctx: ctx.wait_signal("answer"), flaky=lambda ctx: call()))
+    driver.run()
+    assert (driver.run().state, driver.row.errors) == ("awaiting", [])
+    if winner == "answer":
+        driver.signal("answer", None)
+    assert (driver.run().await_name, driver.row.errors) == ("close", [])
+    driver.signal("close", None)
+    assert (driver.finish(), calls) == ([winner, None], ["nested", winner])
+
+
 def test_step_is_retried_while_another_task_waits(driver):
     attempts = Counter()
 
@@ -340,7 +371,9 @@ def test_step_is_retried_while_another_task_waits(driver):
     async def job(ctx):
         return await ctx.first(answer=ctx.wait_signal("answer"), flaky=flaky())
 
-    assert (driver.deploy(job).run().await_name, attempts["flaky"]) == ("answer", 2)
+    driver.deploy(job).run()  # The failed attempt has made a durable call, so the next gets a new run.
+    driver.run()
+    assert (driver.run().await_name, attempts["flaky"]) == ("answer", 2)
     assert (driver.finish(), calls) == (["flaky", 3], ["nested"])
 
 

@@ -147,7 +147,7 @@ def test_crash_before_park_creates_no_duplicates(bench: Workbench, clock: SimClo
     assert len(children(bench, parent)) == 3
 
 
-def test_spawn_with_fewer_inputs_than_earlier_attempt_fails(bench: Workbench, clock: SimClock) -> None:
+def test_spawn_with_fewer_inputs_than_earlier_attempt_freezes(bench: Workbench, clock: SimClock) -> None:
     parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(3)))
     bench.add(
         "double",
@@ -157,7 +157,7 @@ def test_spawn_with_fewer_inputs_than_earlier_attempt_fails(bench: Workbench, cl
         unique_mode="always",
     )
     row = bench.run()
-    assert row.state == "failed"
+    assert row.state == "paused"
     assert row.errors[0]["type"].endswith("SpawnChanged")
 
 

@@ -102,7 +102,7 @@ def compiled(queryset, number):
 )
 def test_different_work_is_a_mismatch(driver, make):
     run_with(driver, make, 1)
-    assert (run_with(driver, make, 1).errors, driver.divergences) == ([], [])
+    assert run_with(driver, make, 1).errors == []
     error = run_with(driver, make, 2).errors[0]["error"]
     assert "different value for 'value'" in error
     assert "ignore_args" not in error
@@ -133,9 +133,9 @@ def test_different_work_is_a_mismatch(driver, make):
 )
 def test_other_data_is_a_divergence(driver, make):
     run_with(driver, make, 1)
-    assert (run_with(driver, make, 1).errors, driver.divergences) == ([], [])
-    assert run_with(driver, make, 2).state == "succeeded"
-    assert "different data in 'value'" in driver.divergences[0]
+    assert run_with(driver, make, 1).errors == []
+    assert run_with(driver, make, 2).state == "paused"
+    assert "different data in 'value'" in driver.row.errors[0]["error"]
 
 
 @cases(
@@ -153,7 +153,7 @@ def test_other_data_is_a_divergence(driver, make):
 )
 def test_same_work_matches(driver, make):
     run_with(driver, make, 1)
-    assert (run_with(driver, make, 2).errors, driver.divergences) == ([], [])
+    assert run_with(driver, make, 2).errors == []
 
 
 def objects(name="a"):
@@ -177,7 +177,7 @@ def test_only_recipients_are_compared_after_a_django_upgrade(driver, monkeypatch
     run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["a"])], 1)
     monkeypatch.setattr(django_values, "VERSION", "99.0")
     row = run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["a"])], 2)
-    assert (row.errors, driver.divergences) == ([], [])
+    assert row.errors == []
     row = run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["b"])], 2)
     assert "different value for 'value'" in row.errors[0]["error"]
 
@@ -191,7 +191,7 @@ def test_unversioned_hash_is_compared_by_its_own_rule(driver, monkeypatch, versi
     record["$call"]["data"] = {"value": ["9d21283951c5bd69", "6c1f617ae726f394"]}
     driver.record({"use#1": record})
     row = driver.deploy(lambda: use(objects(name))).run()
-    assert ("different value for 'value'" in str(row.errors), driver.divergences) == (is_reported, [])
+    assert ("different value for 'value'" in str(row.errors), bool(row.errors)) == (is_reported, is_reported)
 
 
 def test_two_tries_of_a_transaction_may_differ_in_their_details():
@@ -224,14 +224,13 @@ def test_cycle_that_starts_again_is_a_divergence(driver):
         keys = cycle("ab")
         return [use(keys, next), ctx.sleep("pause", 1), use(keys, next)]
 
-    assert driver.deploy(job).finish() == ["a", None, "a"]
-    assert "got a cycle in 'value'" in driver.divergences[0]
+    assert "got a cycle in 'value'" in driver.deploy(job).run_until_frozen()
 
 
 def test_record_without_hashes_matches(driver):
     header = Header(call="use#1", position="#1", arguments={"value": fingerprint(Group())}, version=1)
     driver.record({"use#1": header.wrap("old")})
-    assert driver.deploy(lambda: use(Group(name="a")), strict_replay=True).finish() == "old"
+    assert driver.deploy(lambda: use(Group(name="a"))).finish() == "old"
 
 
 fake = Plain([])
@@ -253,7 +252,7 @@ def test_clients_and_changed_instances_are_not_reported(driver, is_restarted, mo
             use([Group()], lambda groups: setattr(groups[0], "pk", 1))
             ctx.sleep("pause", 1)
 
-    driver.deploy(job, strict_replay=True).finish()
+    driver.deploy(job).finish()
 
 
 @cases(
@@ -261,10 +260,8 @@ def test_clients_and_changed_instances_are_not_reported(driver, is_restarted, mo
     buffer=lambda: use(io.StringIO(), lambda file: file.write("a")),
 )
 def test_replayed_change_is_a_divergence(driver, make):
-    driver.deploy(lambda ctx: [make(), ctx.sleep("pause", 1)]).run()
-    assert driver.divergences == []
-    driver.finish()
-    assert "changed its argument 'value'" in driver.divergences[0]
+    assert driver.deploy(lambda ctx: [make(), ctx.sleep("pause", 1)]).run().errors == []
+    assert "changed its argument 'value'" in driver.run_until_frozen()
 
 
 def text_file():
@@ -301,8 +298,7 @@ def test_file_that_lost_its_writes_is_a_mismatch(driver, make):
             file.seek(0)
             use(File(file))
 
-    driver.deploy(job).run()
-    assert "that step 'use#1' used" in driver.run().errors[0]["error"]
+    assert "Open and write the file in one step" in driver.deploy(job).run_until_frozen()
 
 
 def test_streams_that_a_replay_does_not_affect(driver):
@@ -316,7 +312,7 @@ def test_streams_that_a_replay_does_not_affect(driver):
             values += use(content, lambda file: file.read(1)), use(chunked, lambda file: next(file.chunks()))
         return values
 
-    assert driver.deploy(job, strict_replay=True).finish() == [["b"], "a", "a\n", "b\n", "b", "ab"]
+    assert driver.deploy(job).finish() == [["b"], "a", "a\n", "b\n", "b", "ab"]
 
 
 @cases(

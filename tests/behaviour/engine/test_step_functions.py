@@ -17,6 +17,8 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.registry import JobOptions
 from tests.behaviour.engine.driver import Driver
 
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+
 
 @dataclass
 class Quote:
@@ -110,17 +112,17 @@ def test_unsupported_annotation_fails_before_the_function_runs(driver):
 
 
 def test_uncaught_failure_runs_again_with_the_same_idempotency_key(driver):
-    charge, calls = flaky(1)
+    charge, calls = flaky(3)
     for job in (driver, None):
         (job or Driver(driver.store, driver.clock)).deploy(lambda: [charge(), charge()]).finish()
     keys = [call.idempotency_key for call in calls]
-    assert keys[0] == keys[1]
+    assert keys[:4] == keys[:1] * 4
     assert len(set(keys)) == 4
 
 
 @pytest.mark.parametrize("sleeps", [True, False])
 def test_caught_failure_is_replayed(driver, sleeps):
-    charge, calls = flaky(1)
+    charge, calls = flaky(3)
 
     def job(ctx):
         try:
@@ -132,13 +134,13 @@ def test_caught_failure_is_replayed(driver, sleeps):
         return result
 
     assert driver.deploy(job).finish() == "invoiced: declined"
-    assert len(calls) == 1
+    assert len(calls) == 3
     assert driver.replay().agrees
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_failure_raised_again_after_compensation_is_not_retried(driver, is_wrapped):
-    charge, _ = flaky(1)
+    charge, _ = flaky(3)
 
     def job():
         try:
@@ -149,13 +151,15 @@ def test_failure_raised_again_after_compensation_is_not_retried(driver, is_wrapp
                 raise ValueError from error
             raise
 
-    row = driver.deploy(job).run()
+    driver.deploy(job)
+    for _ in range(3):  # One run for each attempt of the step.
+        row = driver.run()
     assert (row.state, row.attempt) == ("failed", 1)
     assert "--from-step" in str(row.errors)
 
 
 def test_snoozing_after_a_failure_runs_the_step_again(driver):
-    charge, _ = flaky(1)
+    charge, _ = flaky(3)
 
     def job(ctx):
         try:
@@ -295,7 +299,7 @@ def test_patch_applies_only_to_jobs_that_have_not_passed_it(driver, is_old, resu
 
 @pytest.mark.parametrize("notifies", [False, True])
 @pytest.mark.parametrize("parks", [False, True])
-def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks, notifies):
+def test_old_code_that_skips_a_patched_wait_freezes_the_job(driver, parks, notifies):
     """In a rolling deployment, an old worker can resume a job that a new one has parked."""
 
     def old(ctx):
@@ -312,8 +316,7 @@ def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks, notifies)
 
     driver.deploy(new).run()
     driver.signal("approved", False)
-    driver.deploy(old).run()
-    assert "after the patch marker 'approval'. Stop the workers" in str(driver.divergences)
+    assert "after the patch marker 'approval'. Stop the workers" in driver.deploy(old).run_until_frozen()
 
 
 def test_child_job_that_becomes_a_step_with_its_name_is_a_divergence(driver):
@@ -324,8 +327,7 @@ def test_child_job_that_becomes_a_step_with_its_name_is_a_divergence(driver):
     driver.deploy(old).run()
     driver.run()
     echo = step(name="echo")(lambda value: value)
-    driver.deploy(lambda: echo(1)).finish()
-    assert "It returned without reaching 'echo#1'" in str(driver.divergences)
+    assert "It returned without reaching 'echo#1'" in driver.deploy(lambda: echo(1)).run_until_frozen()
 
 
 def test_patch_marker_before_a_wait_can_be_removed(driver):
@@ -333,7 +335,7 @@ def test_patch_marker_before_a_wait_can_be_removed(driver):
     driver.deploy(lambda ctx: (patched("approval"), ctx.wait_signal("approved"), charge())).run()
     driver.signal("approved", True)
     assert driver.deploy(lambda ctx: (ctx.wait_signal("approved"), charge())).finish() == [True, 1]
-    assert driver.divergences == []
+    assert driver.row.errors == []
 
 
 def test_patch_marker_can_be_removed(driver):

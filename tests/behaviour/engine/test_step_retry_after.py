@@ -38,7 +38,7 @@ def test_step_waits_as_requested_with_its_own_attempts(driver, is_async):
     assert (driver.finish(), driver.row.attempt) == ("done", 1)
 
 
-def test_step_without_attempts_passes_the_delay_to_the_job(driver):
-    row = driver.deploy(throttled(["120"])).run()
+def test_step_with_one_attempt_passes_the_delay_to_the_job(driver):
+    row = driver.deploy(throttled(["120"], max_attempts=1)).run()
     assert row.ready_at - driver.clock.now() == timedelta(seconds=120)
     assert (driver.finish(), driver.row.attempt) == ("done", 2)

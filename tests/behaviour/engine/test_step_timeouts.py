@@ -16,6 +16,8 @@ from django_belay.engine.run import active_run
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ConfigurationError, Fail, StepTimeout, Timeout
 
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+
 
 def hang():
     deadline = time.monotonic() + 20
@@ -71,7 +73,7 @@ def test_timeout_of_an_outer_step_is_not_raised_by_an_inner_one(driver):
     def inner() -> None:
         hang()
 
-    @step(timeout=0.2)
+    @step(timeout=0.2, max_attempts=1)
     def outer() -> None:
         with suppress(StepTimeout):
             inner()
@@ -88,7 +90,7 @@ def test_timeout_waits_for_a_storage_call_to_finish(driver, start_timeout, monke
             time.sleep(0.01)
         finished.append(append_event(*args, **kwargs))
 
-    @step(timeout=0.2)
+    @step(timeout=0.2, max_attempts=1)
     def report() -> None:
         current_context().emit("first")
         hang()

@@ -371,10 +371,10 @@ def test_no_step_is_recorded_after_shutdown_gate_closes(bench: Workbench, clock:
     assert [step.name for step in bench.storage.get_steps(row.id)] == ["before"]
 
 
-def test_a_name_used_twice_in_a_run_is_reported(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_name_used_twice_in_a_run_freezes_the_job(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx: [ctx.step("a", lambda: 1), ctx.step("a", lambda: 2)])
-    assert envelope.decode(row.result) == [1, 1]
-    assert "used the step name 'a' twice" in caplog.text
+    assert row.state == "paused"
+    assert "used the step name 'a' twice" in row.errors[0]["error"]
 
 
 def test_events_are_numbered(bench: Workbench) -> None:

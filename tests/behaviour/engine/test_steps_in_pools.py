@@ -15,6 +15,8 @@ from django_belay import Cost, current_step, step
 from django_belay.records.reserved import HEADER_MARKER, NOW
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+
 
 @pytest.mark.parametrize("style", ["map", "run_in_executor"])
 def test_equal_calls_are_each_recorded_and_charged(driver, style):
@@ -56,7 +58,7 @@ def test_budget_stop_reaches_the_job(store, one_owner, clock, reads_results):
 def test_retry_repeats_only_the_call_that_failed(driver):
     calls = []
 
-    @step
+    @step(max_attempts=1)
     def double(number: int) -> int:
         calls.append(number)
         if calls == [0]:
@@ -85,7 +87,7 @@ def test_failure_that_the_job_moves_past_is_recorded(driver):
         ctx.sleep("pause", 1)
         return type(error).__name__
 
-    assert (driver.deploy(job).finish(), calls) == ("ConnectionError", ["charge"])
+    assert (driver.deploy(job).finish(), calls) == ("ConnectionError", ["charge"] * 3)
 
 
 def test_replay_does_not_run_the_steps_of_a_pool(driver):
@@ -168,7 +170,7 @@ def test_job_resumes_whose_pool_shared_the_numbering_of_version_1(driver):
     assert driver.deploy(job).finish() == 2001
 
 
-def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
+def test_skipped_step_of_a_pool_is_a_divergence_if_no_thread_waits(driver):
     def job(ctx):
         with ThreadPoolExecutor(1) as pool:
             pool.submit(int if driver.names else step(name="resize")(lambda: 1)).result()
@@ -176,8 +178,7 @@ def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
         ctx.sleep("second", 1)
 
     driver.deploy(job).run()
-    driver.run()
-    assert "resize" in str(driver.divergences)
+    assert "resize" in driver.run_until_frozen()
 
 
 @pytest.mark.parametrize("naps_in_pool", [True, False])
@@ -205,7 +206,7 @@ def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver, nap
             pool.submit(nap).result() if naps_in_pool else nap()
 
     driver.deploy(job).finish()
-    assert driver.divergences == []
+    assert driver.row.errors == []
 
 
 def test_async_sleep_may_keep_a_pool_thread_from_its_recorded_step(driver):
@@ -229,4 +230,4 @@ def test_async_sleep_may_keep_a_pool_thread_from_its_recorded_step(driver):
         await worker
 
     driver.deploy(job).finish()
-    assert driver.divergences == []
+    assert driver.row.errors == []

@@ -47,7 +47,7 @@ def test_parked_job_survives_a_new_wrapper(driver, wrap):
         await asyncio.gather(*map(wrappers.pop(), [process(), process()]))
         await ctx.sleep("pause", 1)
 
-    driver.deploy(job, strict_replay=True).finish()
+    driver.deploy(job).finish()
     assert "process[2]/download#1" in driver.names
 
 

@@ -76,7 +76,7 @@ def test_step_misses_the_same_time_limits_in_every_run(driver, monkeypatch, is_b
         await step(job)()
 
     jobs = {"job": job, "step": in_step, "sync": lambda: async_to_sync(job)()}
-    driver.deploy(jobs[style], strict_replay=True).finish()
+    driver.deploy(jobs[style]).finish()
     assert seen == [(True, False, True)] * 2
 
 
@@ -113,8 +113,9 @@ def test_retry_runs_a_named_step_that_a_timeout_cancelled(driver):
             async with asyncio.timeout(limit):
                 return await asyncio.gather(ctx.step("fetch", asyncio.sleep, delay, "page"))
         except TimeoutError:
-            await ctx.step("notify", str)
-            raise
+            pass
+        await ctx.step("notify", str)
+        raise ConnectionError
 
     assert driver.deploy(job).finish() == ["page"]
 
@@ -129,4 +130,4 @@ def test_timeout_cancels_the_same_concurrent_steps_in_every_run(driver):
         await ctx.sleep("pause", 1)
         return [task.cancelled() for task in tasks], last.done()
 
-    assert driver.deploy(job, strict_replay=True).finish() == [[True, True], True]
+    assert driver.deploy(job).finish() == [[True, True], True]

@@ -51,7 +51,7 @@ def undo() -> None:
 
 def aborts(ctx) -> None:
     ctx.on_abort(undo)
-    raise ValueError
+    ctx.fail("out of stock")
 
 
 def test_retry_that_is_claimed_during_the_check_counts_as_work(bench, store, clock):
@@ -69,7 +69,7 @@ def test_retry_that_is_claimed_during_the_check_counts_as_work(bench, store, clo
 
 
 def test_step_that_awaits_a_retry_is_reported(bench, caplog):
-    @step(max_attempts=2)
+    @step(backoff=[60])
     def fails() -> None:
         raise ValueError
 

@@ -75,10 +75,12 @@ def test_recorded_timeout_is_replayed_on_retry(bench: Workbench, clock: SimClock
         try:
             ctx.wait_signal("go", timeout=timeout)
         except SignalTimeout:
-            if ctx.step("once", lambda: ctx.attempt) == ctx.attempt:
-                raise ConnectionError("after the timeout") from None
-            return "timed out"
-        return "signalled"
+            outcome = "timed out"
+        else:
+            outcome = "signalled"
+        if ctx.step("once", lambda: ctx.attempt) == ctx.attempt:
+            raise ConnectionError("after the timeout")
+        return outcome
 
     bench.define(job, backoff=[0.0])
     job_id = bench.add()
