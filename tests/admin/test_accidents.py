@@ -12,7 +12,7 @@ from django_belay import current_step, step
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.problems import find_problems
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import belay_jobs, charge, down, run, ship
@@ -99,16 +99,15 @@ def test_advice_after_a_refund_by_hand_leads_to_the_step_and_warns_of_a_second_r
             accidents.refund()
             raise
 
-    with override_belay(STRICT_UNDO=True):
-        handle = run(refunds_by_hand)
-        [problem] = list_frozen_problems()
-        assert problem.text.endswith(f"names the step and says how to resume such jobs: {COMMAND}")
-        assert f"belay_jobs unfreeze {handle.id}" in belay_jobs(*COMMAND.split()[1:])
-        assert ("An exception handler called a step" in caplog.text, "--auto-frozen" in caplog.text) == (
-            True,
-            False,
-        )
-        assert "cancelling or failing the job repeats that work" in belay_jobs("show", handle.id)
+    handle = run(refunds_by_hand)
+    [problem] = list_frozen_problems()
+    assert problem.text.endswith(f"names the step and says how to resume such jobs: {COMMAND}")
+    assert f"belay_jobs unfreeze {handle.id}" in belay_jobs(*COMMAND.split()[1:])
+    assert ("An exception handler called a step" in caplog.text, "--auto-frozen" in caplog.text) == (
+        True,
+        False,
+    )
+    assert "cancelling or failing the job repeats that work" in belay_jobs("show", handle.id)
 
 
 @step
@@ -154,11 +153,10 @@ def test_failures_page_leads_to_frozen_jobs(admin_client, query, count):
     assert len(admin_client.get(page.context["frozen_url"]).context["cl"].result_list) == count
 
 
-@pytest.mark.parametrize("name", ["auto_frozen", "mismatched"])
-def test_both_names_select_the_jobs_that_a_worker_froze(name):
+def test_auto_frozen_selects_the_jobs_that_a_worker_froze():
     handle, other = run(), programs.later.enqueue("by an operator")
     other.freeze()
     wait_for_index()
-    assert [job.pk for job in getattr(Job.objects, name)()] == [handle.id]
-    call_command("belay_jobs", "unfreeze", stdout=StringIO(), **{name: True})
+    assert [job.pk for job in Job.objects.auto_frozen()] == [handle.id]
+    call_command("belay_jobs", "unfreeze", "--auto-frozen", stdout=StringIO())
     assert (handle.refresh().state, other.refresh().state) == ("ready", "paused")

@@ -3,7 +3,7 @@
 import pytest
 
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text, signed_state
 from tests.admin.repair_helpers import buttons
 from tests.integration.api import programs
@@ -48,6 +48,5 @@ def test_chosen_fork_is_allowed_with_a_warning(admin_client):
 
 
 def test_forced_retry_names_the_final_call(admin_client):
-    with override_belay(STRICT_REPLAY=True):
-        page = act(admin_client, "retry_force", ids=start(final.after_handler))
+    page = act(admin_client, "retry_force", ids=start(final.after_handler))
     assert "whose undo was withdrawn" in page.context["impact"]

@@ -12,7 +12,7 @@ from tests.integration.api import frozen_mismatches_helpers as frozen
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import start
 
-clock, freeze_mismatches = frozen.clock, frozen.freeze_mismatches
+clock = frozen.clock
 
 
 def test_link_of_a_problem_leads_to_its_group(admin_client):

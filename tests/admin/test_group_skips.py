@@ -21,7 +21,7 @@ from django_belay.management.mcp_server import Tools
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.group_skips import find_skips
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text, run_action
 from tests.behaviour.operations import ack_job, add_running, claim
 from tests.integration.api import accidents, programs
@@ -85,7 +85,6 @@ ONLY = {
     },
     "unfreeze": {
         "auto-frozen": lambda _, action, ids: belay_jobs(action, "--auto-frozen", "--kind", KIND),
-        "mismatched": lambda _, action, ids: belay_jobs(action, "--mismatched", "--kind", KIND),
     },
 }
 WAYS = [
@@ -378,17 +377,16 @@ def test_job_that_a_handler_froze_ships_only_once_a_person_has_chosen_it(where):
         return ctx.wait_children()
 
     down.add("other")
-    with override_belay(STRICT_UNDO=True):
-        handle = deploy(main).enqueue()
+    handle = deploy(main).enqueue()
+    drain(with_scheduled=True)
+    down.clear()
+    for _repeat in range(2):
+        output = belay_jobs("unfreeze", "--auto-frozen")
         drain(with_scheduled=True)
-        down.clear()
-        for _repeat in range(2):
-            output = belay_jobs("unfreeze", "--auto-frozen")
-            drain(with_scheduled=True)
-        assert (handle.refresh().state, "ship" in done) == ("paused", False)
-        assert "called step 'do'" in output
-        belay_jobs("unfreeze", handle.id)
-        drain(with_scheduled=True)
+    assert (handle.refresh().state, "ship" in done) == ("paused", False)
+    assert "called step 'do'" in output
+    belay_jobs("unfreeze", handle.id)
+    drain(with_scheduled=True)
     assert (handle.refresh().state, done.count("ship"), "refund" in done) == ("succeeded", 1, False)
 
 

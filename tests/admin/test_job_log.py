@@ -33,7 +33,7 @@ logger = logging.getLogger("shop.stock")
 
 @pytest.fixture(autouse=True)
 def job_logs(settings, monkeypatch, remove_log_handler):
-    settings.BELAY = {**settings.BELAY, "JOB_LOGS": True, "ENCRYPTION_KEYS": [bytes(32)]}
+    settings.BELAY = {**settings.BELAY, "ENCRYPTION_KEYS": [bytes(32)]}
     monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
 
 
@@ -94,7 +94,7 @@ def test_text_is_escaped():
     assert "<i>x</i>\\x1b[2J\\u202e\n      Next:" in show(handle.id)
 
 
-def test_empty_log_is_explained_only_with_the_setting(settings):
+def test_empty_log_is_explained_unless_job_logs_are_off(settings):
     handle = jobs.echo.enqueue("done")
     drain()
     assert "level to INFO" in show(handle.id)

@@ -185,12 +185,6 @@ def test_queue_has_no_slots_that_other_queues_occupy(viewer: Client) -> None:
     assert get_table(viewer, "queues")["b"]["Limits"] == "Slots in use: 0 of 4"
 
 
-def test_worker_of_an_earlier_release_has_all_the_slots_of_its_queues(viewer: Client) -> None:
-    send_heartbeat(facts={"queues": {"a": 10}, "running": 8, "free": 4})
-    storage().insert_jobs([NewJob(kind="k", queue="a")], now=datetime.now(UTC))
-    assert get_table(viewer, "queues")["a"]["Limits"] == "Slots in use: 0 of 10"
-
-
 def test_refresh_returns_only_a_fragment(viewer: Client) -> None:
     part = read(viewer, "admin:belay_overview_part")
     assert "<html" not in part

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -157,7 +157,7 @@ def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
         assert "shop 2 2 60 true 21 8" in command("belay_stats")
         _, shop = json.loads(command("belay_stats", "--format=json"))["rates"]
     assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 21, 1)
-    assert shop["paused_until"] < shop["booked_until"]
+    assert datetime.fromisoformat(shop["paused_until"]) < now + timedelta(seconds=shop["backlog_s"])
 
 
 def test_each_quota_is_shown(viewer, belay_clock):

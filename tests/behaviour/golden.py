@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django_belay.contract.actions import Cancel, Erase, Freeze, Retry
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition, Rate, window_start
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
@@ -288,7 +288,7 @@ def _limits(recording: Recording) -> None:
         [Ack(lease=Lease.from_job(job), outcome=Cancelled(reason="enough")) for job in claimed],
         now=clock.now(),
     )
-    store.debit_rate("resource:api", amount=3, period_s=60, now=clock.now())
+    store.debit_counters([("resource:api", window_start(clock.now(), 60), 3)], now=clock.now())
 
 
 def _compact(recording: Recording, retention: Retention) -> None:

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from django_belay.contract import names
 from django_belay.contract.actions import Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition, Rate, window_start
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import (
     Awaiting,
@@ -682,7 +682,7 @@ class StorageMachine(RuleBasedStateMachine):
         now = self.tick()
         self.comparison.apply(
             f"debit {bucket} {amount} {period_s}",
-            lambda b: b.store.debit_rate(bucket, amount=amount, period_s=period_s, now=now),
+            lambda b: b.store.debit_counters([(bucket, window_start(now, period_s), amount)], now=now),
         )
 
     def run_queue(self, drawn: tuple[str, Any] | None) -> None:

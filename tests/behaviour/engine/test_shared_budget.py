@@ -14,7 +14,6 @@ from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
 from django_belay.storage.base import NewStep, Storage, inherit_meta
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
 from tests.behaviour.operations import ack_job, add, add_running, get_states
@@ -64,19 +63,6 @@ def test_steps_of_other_sdks_are_not_counted(bench: Workbench, clock: SimClock) 
     ack_job(bench.storage, clock, child)
     root = bench.run()
     assert (root.state, root.spent_tokens) == ("succeeded", 0)
-
-
-def test_nothing_is_spent_with_older_journal_owner(
-    remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
-    del dispatcher.OPERATIONS["get_run_statuses"], dispatcher.OPERATIONS["put_shared_step"]
-    bench, calls = Workbench(remote_store, clock), []
-    bench.define(lambda ctx: ctx.step("a", calls.append, 1, cost=Cost(tokens=1)), "child")
-    start_tree(bench, 1, budget_tokens=5, meta=SHARED)
-    child = bench.run()
-    assert (child.state, calls) == ("ready", [])
-    assert "older version" in str(child.errors)
 
 
 def test_retry_continues_only_descendants_that_the_budget_stopped(store: Storage, clock: SimClock) -> None:

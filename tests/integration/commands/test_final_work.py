@@ -6,7 +6,7 @@ import pytest
 
 from django_belay import client, job, step
 from django_belay.exceptions import InvalidInput
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, done, finish
@@ -82,11 +82,10 @@ def checkout(ctx):
     ids=["on_abort", "handler", "withdrawn on_abort", "nested", "child", "grandchild"],
 )
 def test_only_the_way_onward_is_offered(main):
-    with override_belay(STRICT_REPLAY=True):
-        handle = start(main)
-        assert list_actions(handle)[1:] == [["dismiss"]]
-        assert "whose undo was withdrawn" in show(handle.id)
-        assert (follow(handle.id), done.count("charge"), done.count("payout")) == ("succeeded", 1, 1)
+    handle = start(main)
+    assert list_actions(handle)[1:] == [["dismiss"]]
+    assert "whose undo was withdrawn" in show(handle.id)
+    assert (follow(handle.id), done.count("charge"), done.count("payout")) == ("succeeded", 1, 1)
 
 
 def test_caught_failure_before_the_final_call():
@@ -157,9 +156,8 @@ def test_errors_do_not_advise_an_earlier_fork():
         handle.fork("do#4")
     assert "Fork from" not in str(raised.value)
     assert handle.retry(after_compensations=True).reason.endswith(f'see "belay_jobs show {handle.id}"')
-    with override_belay(STRICT_REPLAY=True):
-        programs.failures.clear()
-        handle = start(after_handler)
+    programs.failures.clear()
+    handle = start(after_handler)
     assert "could repeat step 'rent#1'" in handle.retry().reason
 
 

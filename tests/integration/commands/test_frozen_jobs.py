@@ -12,7 +12,7 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.api.programs import deploy, do, later, start
 from tests.integration.commands.jobs_helpers import as_json, command
 
-clock, freeze_mismatches = mismatches.clock, mismatches.freeze_mismatches
+clock = mismatches.clock
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_unfrozen_job_is_not_retrying_until_it_fails_again():
 
 
 def test_job_that_an_error_froze_is_not_retrying_once_unfrozen():
-    handle = deploy(lambda ctx: [mismatches.charge(), 1 / 0], max_attempts=6, freeze_on_error=True).enqueue()
+    handle = deploy(lambda ctx: [mismatches.charge(), 1 / 0], max_attempts=6).enqueue()
     mismatches.run_all()
     assert handle.refresh().state == "paused"
     handle.unfreeze()

@@ -17,6 +17,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_belay import Workflow, client, queues, schedules
+from django_belay.contract.admission import window_start
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.db import storage_for_client
@@ -64,7 +65,7 @@ def populate() -> None:
     queues.pause("ai")
     storage.pause_queue("mail", node="n1", now=now)
     schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1})
-    storage.debit_rate("queue:mail", amount=3, period_s=60, now=now)
+    storage.debit_counters([("queue:mail", window_start(now, 60), 3)], now=now)
 
 
 def read_rows(path: Path) -> dict[str, list[dict[str, Any]]]:
@@ -198,7 +199,7 @@ def test_import_keeps_existing_rows_and_reports_conflicts(
     def fill(number: int) -> list[int]:
         queues.put("mail", limit=number)
         schedules.put("nightly", f"0 {number} * * *", jobs.plain, {"number": 1})
-        storage.debit_rate("queue:mail", amount=number, period_s=60, now=now)
+        storage.debit_counters([("queue:mail", window_start(now, 60), number)], now=now)
         for scope in ("shop", "wf:w"):
             storage.write_signal(scope, "go", number, now=now)
         with connection.cursor() as cursor:

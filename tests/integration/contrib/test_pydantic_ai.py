@@ -41,7 +41,7 @@ from django_belay.client import aget
 from django_belay.contrib.pydantic_ai import DurableAgent
 from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed
 from django_belay.steps import current_async_context, current_context, current_step
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock"), pytest.mark.full]
 
@@ -901,7 +901,6 @@ def test_step_that_takes_the_run_context_can_wait(ask) -> None:
     assert finish(ask(Script([["wait"]]).agent(wait))) == "paused"
 
 
-@override_belay(STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5})
 def test_default_attempts_do_not_multiply_through_an_agent() -> None:
     calls = []
 

@@ -302,7 +302,7 @@ def test_inline_bulk_and_workflows_run() -> None:
         workflow = Workflow()
         workflow.add("a", records, 3)
         workflow.add("b", records, 4, deps=["a"])
-        workflow.insert()
+        workflow.enqueue()
     assert ran == [1, 2, 3, 4]
 
 

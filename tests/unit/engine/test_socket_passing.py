@@ -66,11 +66,7 @@ def test_shortage_of_threads_is_an_os_error(create_pair):
     assert ours.recv(1) == b""
 
 
-def test_socket_from_an_earlier_release_has_no_receipt(create_pair):
-    (sender, receiver), (ours, theirs) = create_pair(), create_pair()
-    socket.send_fds(sender, [b"!"], [theirs.fileno()])
+def test_closed_carrier_gives_no_socket(create_pair):
+    sender, receiver = create_pair()
     sender.close()
-    with receive_socket(receiver, 1)[1] as received:
-        received.sendall(b"ping")
-    assert ours.recv(4) == b"ping"
     assert receive_socket(receiver, 1) == (b"", None)

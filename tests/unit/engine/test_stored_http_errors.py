@@ -77,7 +77,7 @@ def test_error_without_a_response_still_has_none():
     assert restore(pytest.importorskip("requests").ConnectionError()).response is None
 
 
-def test_record_as_earlier_releases_see_it_explains_the_missing_response():
+def test_record_of_an_earlier_release_explains_the_missing_response():
     data = encode_exception(catch(from_requests()))
     del data["responses"]
     with pytest.raises(AttributeError, match="has no attribute 'response'"):

@@ -78,10 +78,6 @@ def test_django_error(name):
     assert describe(restored) == describe(restore(restored)) == describe(error)
 
 
-def test_shared_error_list_is_stored_for_earlier_releases():
-    assert '"error_list": null' not in json.dumps(encode_exception(ValidationError({"a": "b"})))
-
-
 def test_params_are_kept_without_a_value_that_is_too_large():
     small, large = (restore(catch(MaxLengthValidator(1), "x" * n)) for n in (2, 500_000))
     assert type(small) is ValidationError
