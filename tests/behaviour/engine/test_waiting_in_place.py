@@ -27,7 +27,7 @@ from django_belay.engine.waiting.in_place_waits import InPlaceWaits
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
 from django_belay.exceptions import SignalTimeout, Unavailable
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import DIVERGED, IN_PLACE, SIGNAL_POKE
+from django_belay.records.reserved import IN_PLACE, SIGNAL_POKE
 from django_belay.storage.base import NewStep
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
@@ -217,7 +217,8 @@ def test_run_that_has_left_its_history_is_frozen(start):
 
     spawned = []
     job = start(main)
-    eventually(lambda: job.state == "paused" and job.store.find_signal([f"job:{job.id}"], DIVERGED))
+    eventually(lambda: job.state == "paused")
+    assert "without reaching 'once'" in job.store.get_job(job.id).errors[-1]["error"]
 
 
 @WAITS
