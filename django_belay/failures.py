@@ -34,7 +34,7 @@ from django_belay.storage.base.group_retries import can_retry, narrow_skips
 from django_belay.storage.base.group_skips import Skip, find_skips
 from django_belay.workflows._handle import find_doomed_dependents
 
-__all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
+__all__ = ["FailureGroup", "Failures", "group_failures"]
 
 #: The number of failed jobs, and of retrying jobs, whose errors one call reads.
 MAX_JOBS: Final = 2_000

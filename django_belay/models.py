@@ -204,10 +204,6 @@ class JobQuerySet(ReadOnlyQuerySet):
         """Return the jobs that a worker froze, because of a mismatch with their step history or an error."""
         return self.filter(state="paused", await_scope__startswith=MISMATCH_SCOPE)
 
-    def mismatched(self) -> Self:
-        """The earlier name of ``auto_frozen()``."""
-        return self.auto_frozen()
-
     def succeeded(self) -> JobQuerySet:
         """Return jobs that succeeded."""
         return self.filter(state="succeeded")

@@ -1,8 +1,8 @@
 """Configure, pause and resume queues at runtime.
 
 Runtime options override ``BELAY["QUEUES"]``, and workers apply them without a restart. Every SDK reads the
-options (§3), but only django_belay workers observe pauses. Each function except ``check()`` has an async
-variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
+options (§3), but only django_belay workers observe pauses. Each function has an async variant with an
+``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ __all__ = [
     "apause",
     "aput",
     "aresume",
-    "check",
     "delete",
     "get",
     "list",

@@ -6,12 +6,9 @@ Add ``"django_belay.routers.BelayRouter"`` to ``DATABASE_ROUTERS`` when ``"datab
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 from django_belay import conf
-from django_belay._compat.django import prepend_router
-from django_belay.databases import ROUTER
 from django_belay.inspection.connection import index_connection
 
 LABEL = "belay"
@@ -44,11 +41,3 @@ def index_alias() -> str | None:
     """Return the database alias of the journal's index, or ``None`` on PostgreSQL."""
     journal = conf.get_for_checks().journal
     return None if journal is None else journal.index_database
-
-
-def install() -> None:
-    """Put the router before the project's routers, unless the project lists it. Deprecated."""
-    warnings.warn(
-        f"install() is deprecated. Add {ROUTER!r} to DATABASE_ROUTERS.", DeprecationWarning, stacklevel=2
-    )
-    prepend_router(BelayRouter(), ROUTER)

@@ -3,8 +3,7 @@
 A schedule stored with ``put()`` overrides one of the same name in ``BELAY["CRONS"]``. Workers apply changes
 without a restart. Each scheduled time, called a slot, enqueues one job however many workers are running.
 
-An unknown schedule name raises ``InvalidCron``. Each function except ``make_scheduler()`` has an async
-variant with an ``a`` prefix.
+An unknown schedule name raises ``InvalidCron``. Each function has an async variant with an ``a`` prefix.
 """
 
 from __future__ import annotations
@@ -61,7 +60,6 @@ __all__ = [
     "delete",
     "get",
     "list",
-    "make_scheduler",
     "next_runs",
     "pause",
     "put",

@@ -62,7 +62,7 @@ def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow
 def to_pause_row(entry: CronRow, *, paused: bool) -> CronRow:
     """Return the row that pauses or resumes a schedule of the settings without replacing it.
 
-    It is also a working copy, because other SDKs and earlier releases read it as an ordinary schedule.
+    It is also a working copy, because other SDKs read it as an ordinary schedule.
     """
     row = CronRow(name=entry.name, expression=entry.expression, kind=entry.kind, input={}, opts={})
     if not isinstance(entry, HostedSchedule) or entry.is_storable:

@@ -116,10 +116,7 @@ def to_json(opts: QueueOpts) -> dict[str, JSON]:
 
 
 def to_stored(opts: dict[str, JSON]) -> dict[str, JSON]:
-    """Move the flags of a serialized rate limit to ``rate_flags``, which PostgreSQL stores in another table.
-
-    Released workers ignore a rate limit that has an unknown key.
-    """
+    """Move the flags of a serialized rate limit to ``rate_flags``, which PostgreSQL stores in another table."""
     rate = dict(opts.get("rate", {}))
     flags = [flag for flag in RATE_FLAGS if rate.pop(flag, False)]
     return {**opts, "rate": rate, "rate_flags": flags} if flags else opts

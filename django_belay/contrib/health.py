@@ -57,9 +57,6 @@ def require_monitoring_access(request: HttpRequest, token: str | None) -> None:
     access.require_perm(request, "belay.view_job")
 
 
-require_watcher = require_monitoring_access  # Its name in the first release.
-
-
 def count_workers(nodes: Iterable[NodeRow], *, now: datetime) -> Counter[WorkerStatus]:
     """Count worker processes by status. Those that stopped recently are counted as `gone`."""
     return Counter(get_worker_status(node, now=now) for node in nodes)

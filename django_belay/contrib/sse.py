@@ -287,10 +287,6 @@ def encode_end_event(state: str | None) -> bytes:
     return b"event: end\ndata: %s\n\n" % _json({"state": state})
 
 
-# The names in the first release.
-COME_AGAIN, frame_of, end_frame = RETRY_LATER, encode_event, encode_end_event
-
-
 def _json(value: JSON) -> bytes:
     # ASCII output has no line separators, which would break the frame, and no lone surrogates.
     return json.dumps(value, ensure_ascii=True, separators=(",", ":"), default=_json_default).encode("ascii")

@@ -41,7 +41,7 @@ class Stage:
 
 @dataclass(slots=True, kw_only=True)
 class Entry:
-    """What is known about a problem. Times are Unix timestamps. Earlier releases read it, so it can't gain fields.
+    """What is known about a problem. Times are Unix timestamps.
 
     Attributes:
         text: The description as it was announced, so that the recovery refers to the same one.

@@ -133,8 +133,6 @@ class Workflow(Group):
         """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)()
 
-    insert, ainsert = enqueue, aenqueue
-
     def _dep_names(self, name: str, deps: Collection[Node | str] | Node | str) -> tuple[str, ...]:
         dependencies = (deps,) if isinstance(deps, Node | str) else deps
         names = dict.fromkeys(self._dep_name(name, dep) for dep in dependencies)

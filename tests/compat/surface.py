@@ -10,7 +10,6 @@ import inspect
 import re
 from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, get_overloads
 
@@ -31,22 +30,21 @@ EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".sche
 DOCUMENTED = (
     "databases:with_belay_index", "inspection.waiting:wait_for_index", "contrib.health:health",
     "contrib.prometheus:metrics", "contrib.sse:event_stream", "contrib.opentelemetry:carry",
-    "contrib.opentelemetry:trace", "testing.postgres:find_postgres", "testing.postgres:parse_url",
-    "testing.postgres:PostgresNotFound", "jobs:_restore", "registry:JobOptions",
-    "admin:register", "routers:install", "engine.isolation:ProcessDied",
+    "contrib.opentelemetry:trace", "testing.postgres:find_postgres",
+    "testing.postgres:PostgresNotFound", "admin:register",
 )  # fmt: skip
-# Named in settings, migrations or package metadata. Only the path is public.
+# Named in settings, migrations, package metadata, pickled jobs or stored errors. Only the path is public.
 REFERENCED = (
     "storage.postgres", "storage.journal", "routers:BelayRouter", "inspection.base:DatabaseWrapper",
     "apps:BelayConfig", "fields:InstantField", "fields:StoredJSONField", "fields:TextArrayField",
     "migrations._operation", "migrations.0001_initial", "testing.plugin", "_version",
     "migrations.0002_step_sequence_index", "migrations.0003_admin_pages", "migrations.0004_rollups",
-    "migrations.0005_unresolved_failures",
+    "migrations.0005_unresolved_failures", "jobs:_restore", "registry:JobOptions", "engine.isolation:ProcessDied",
     "admin:ApprovalAdmin", "admin:CronAdmin", "admin:FailureAdmin", "admin:HistoryAdmin", "admin:JobAdmin",
     "admin:OverviewAdmin", "admin:QueueAdmin",
 )  # fmt: skip
-# Every function and class of these modules is public, unless its name starts with an underscore.
-CONTRIB = ("celery", "health", "opentelemetry", "prometheus", "pydantic_ai", "sentry", "sse")
+# The documented names in ``contrib`` that ``describe_integrations()`` adds.
+CONTRIB = ("prometheus:BelayCollector", "pydantic_ai:DurableAgent", "sse:job_status")
 # Returned by public functions. Only the members are public: update these paths when a class moves.
 RETURNED = (
     "storage.base:Controlled", "storage.base:QueueStats", "storage.base:JobFilter", "engine.replay_report:Replay",
@@ -54,8 +52,9 @@ RETURNED = (
 )  # fmt: skip
 # Constructors and methods of public classes that only the package itself calls.
 INTERNAL = re.compile(
-    r"(\w*(Context|Handle)|JobFunction|EnqueueReport|Deferred|BelayTask)\.__init__"
+    r"(\w*(Context|Handle)|Compensation|JobFunction|EnqueueReport|Deferred|BelayTask)\.__init__"
     r"|\w+\.(of|of_\w+|row|with_argument|endings\w*)"
+    r"|Controlled\.(missing|refused|blocked)"
     r"|Deferred\.(until_commit|replace|run)|BelayTestMixin\.(__call__|run|setUpClass|databases)"
 )
 
@@ -156,10 +155,9 @@ def _definitions(module_name: str) -> Iterator[tuple[str, Any]]:
 
 
 def _contrib() -> Entries:
-    for module in (f"django_belay.contrib.{name}" for name in CONTRIB):
-        for name, _ in _definitions(module):
-            yield from _object(f"{module}:{name}")
-    backend = "django_belay.contrib.celery.results:ResultBackend"
+    for path in CONTRIB:
+        yield from _object(f"django_belay.contrib.{path}")
+    backend = "django_belay.contrib.celery.results:ResultBackend"  # Celery's settings name it.
     yield _entry(backend, resolve_name(backend))
     source = inspect.getsource(import_module("django_belay.contrib.prometheus"))
     yield from ((f"metric {name}", None) for name in set(re.findall(r'"(belay_\w+)"', source)))
@@ -258,5 +256,3 @@ def _models_and_admin() -> Iterator[str]:
             for url in admin.site.get_model_admin(model).urls:
                 if url.name:
                     yield f"url {url.name} belay/{meta.model_name}/{url.pattern}"
-    templates = Path(django_belay.__file__).parent / "templates"
-    yield from (f"template {path.relative_to(templates)}" for path in templates.rglob("*.html"))

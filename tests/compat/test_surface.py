@@ -1,6 +1,7 @@
-"""Programs written for a released version keep working."""
+"""The public API is that of the releases that have recorded theirs, apart from the changes that are listed here."""
 
 import ast
+import fnmatch
 import json
 import re
 from pkgutil import iter_modules
@@ -8,22 +9,109 @@ from pkgutil import iter_modules
 import pytest
 
 import django_belay
-from tests.compat.scenario import RELEASES, SINCE_STEPS
-from tests.compat.surface import RETURNED, breaking_changes, describe, describe_integrations, parameters
+from tests.compat.scenario import RELEASES
+from tests.compat.surface import (
+    CONTRIB,
+    RETURNED,
+    breaking_changes,
+    describe,
+    describe_integrations,
+    parameters,
+)
 from tests.prerequisites import ROOT
 
+#: What 2.0 removes from the API of 1.5. Each has a step in the upgrade guide.
+REMOVED = (
+    "AsyncJobContext.end_steps (async)",
+    "JobContext.check_budget",
+    "JobContext.park_again",
+    "Workflow.ainsert (async)",
+    "Workflow.insert",
+    "belay_jobs * --mismatched",
+    "django_belay.contrib.health:require_watcher",
+    "django_belay.contrib.sse:end_frame",
+    "django_belay.contrib.sse:frame_of",
+    "django_belay.models:JobQuerySet.mismatched",
+    "django_belay.routers:install",
+    "setting WAIT_IN_PLACE",
+)
+REMOVED_CHECKS = {"W025"}
+#: What 1.5 recorded although no guide describes it. It is internal, and is no longer recorded.
+UNDOCUMENTED = (
+    "Controlled.blocked",
+    "Controlled.missing",
+    "Controlled.refused",
+    "JobOptions.*",
+    "django_belay.contrib.celery:*",
+    "django_belay.contrib.health:count_workers",
+    "django_belay.contrib.health:require_monitoring_access",
+    "django_belay.contrib.sentry:*",
+    "django_belay.contrib.sse:encode_*",
+    "django_belay.failures:count_retrying",
+    "django_belay.queues:check",
+    "django_belay.schedules:make_scheduler",
+    "django_belay.testing.postgres:parse_url",
+    "template *",
+)
+#: What 1.5 recorded with parameters that only the package passes. The paths remain.
+INTERNAL_PARAMETERS = (
+    "django_belay.jobs:_restore",
+    "django_belay.registry:JobOptions",
+    "django_belay:Compensation",
+)
+#: The recording has no check IDs. These are from the manual of 1.5.
+CHECKS_OF_1_5 = """
+    E001 E002 E003 E004 E005 E006 E007 E008 E010 E011 E012 E013 E014 E015 E016 E017 E018 E019 E020 E021 E022 E024
+    W001 W002 W003 W004 W005 W006 W007 W008 W009 W011 W012 W013 W014 W015 W016 W017 W018 W019 W020 W021 W022 W025
+    W029 W030 W031 W032 W033 W034 W035 W036 W037 W040 W041 W042 W043 W044 W045 W046 W047 W048 W049 W050 W051
+"""
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+RECORDED = [release for release in RELEASES if (release / "surface.json").exists()]
+RELEASE_1_5 = next(release for release in RECORDED if release.name == "c87bd52d")
+
+
+def read(release, file):
+    return json.loads((release / file).read_text())
+
+
+def read_promised(release, file):
+    """Return the recorded entries that must still hold."""
+    entries = read(release, file)
+    if release != RELEASE_1_5:
+        return entries
+    dropped = {key for pattern in REMOVED + UNDOCUMENTED for key in fnmatch.filter(entries, pattern)}
+    return {key: None if key in INTERNAL_PARAMETERS else entries[key] for key in entries.keys() - dropped}
+
+
+@pytest.mark.parametrize("release", RECORDED, ids=lambda path: path.name)
 def test_public_api_has_only_additions(release):
-    released = json.loads((release / "surface.json").read_text())
-    assert breaking_changes(released, describe()) == []
+    assert breaking_changes(read_promised(release, "surface.json"), describe()) == []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", SINCE_STEPS, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RECORDED, ids=lambda path: path.name)
 def test_integrations_have_only_additions(release):
-    released = json.loads((release / "integrations.json").read_text())
-    assert breaking_changes(released, describe_integrations()) == []
+    current = describe() | describe_integrations()
+    assert breaking_changes(read_promised(release, "integrations.json"), current) == []
+
+
+@pytest.mark.slow
+def test_each_listed_change_is_a_difference_from_the_recording():
+    released = read(RELEASE_1_5, "surface.json") | read(RELEASE_1_5, "integrations.json")
+    current = describe() | describe_integrations()
+    stale = [
+        pattern
+        for pattern in REMOVED + UNDOCUMENTED
+        if not fnmatch.filter(released, pattern) or fnmatch.filter(current, pattern)
+    ]
+    stale += [key for key in INTERNAL_PARAMETERS if not released[key] or current[key] is not None]
+    assert stale == []
+
+
+def test_only_the_listed_system_checks_are_removed():
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_belay").rglob("*.py"))
+    defined = set(re.findall(r'"(?:belay\.)?([EW]\d{3})"', source))
+    assert set(CHECKS_OF_1_5.split()) - defined == REMOVED_CHECKS
 
 
 def test_each_module_is_listed_as_public_or_says_that_it_is_internal():
@@ -40,8 +128,9 @@ def test_each_module_is_listed_as_public_or_says_that_it_is_internal():
 
 def test_each_name_in_the_reference_is_recorded():
     pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs/reference/api").glob("*.md"))
-    documented = set(re.findall(r"^::: (django_belay(?!\.contrib)\S+)", pages, re.MULTILINE))
+    documented = set(re.findall(r"^::: (django_belay\S+)", pages, re.MULTILINE))
     keys = [*describe(), *(f"django_belay.{path}" for path in RETURNED)]
+    keys += [f"django_belay.contrib.{path}" for path in CONTRIB]
     names = {key.removesuffix(" (async)").replace(":", ".") for key in keys}
     modules = {key.partition(":")[0] for key in keys}
     assert "django_belay.logs.JobIdFilter" in documented

@@ -120,7 +120,7 @@ class JobProducer:
         )
         try:
             job = build(value)
-        except PayloadTooLarge:  # Released workers cannot read a compressed message, so it is a last resort.
+        except PayloadTooLarge:
             job = build({**value, "message": message.compress().to_json()})
         job.unique_key, job.unique_mode = unique_key(message.task_id), "always"
         return job

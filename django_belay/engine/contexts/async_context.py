@@ -18,7 +18,6 @@ from django_belay.engine.contexts.compensation import Compensation
 from django_belay.engine.contexts.message import Message
 from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.enqueueing.rows import ChildJob
-from django_belay.engine.legacy.contexts import DeprecatedAsyncMethods
 from django_belay.exceptions import Snooze
 from django_belay.parsing.durations import Duration
 
@@ -26,7 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncJobContext(DeprecatedAsyncMethods):
+class AsyncJobContext:
     """The ``ctx`` argument of an ``async def`` job.
 
     Every method must be awaited. Arguments, results and exceptions are the same as in ``JobContext``.

@@ -8,9 +8,8 @@ from django_belay.engine.caller.boundary import durable
 class Compensation:
     """A call that ``ctx.on_abort()`` has stored."""
 
-    def __init__(self, attempt: durable.DurableRun, name: str) -> None:
-        # The class is public, so the parameter keeps its released name.
-        self._job_run, self._declaration = attempt, name
+    def __init__(self, job_run: durable.DurableRun, name: str) -> None:
+        self._job_run, self._declaration = job_run, name
 
     def withdraw(self) -> None:
         """Keep the call from running, because the work is final or has been undone in another way."""

@@ -17,7 +17,6 @@ from django_belay.engine.caller.step_definition import CostOption
 from django_belay.engine.contexts.compensation import Compensation
 from django_belay.engine.contexts.message import Message
 from django_belay.engine.enqueueing.rows import ChildJob
-from django_belay.engine.legacy.contexts import DeprecatedMethods
 from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.parsing.durations import Duration, to_timedelta
@@ -28,7 +27,7 @@ CallNext: TypeAlias = Callable[["JobContext"], Any]
 Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 
 
-class JobContext(DeprecatedMethods):
+class JobContext:
     """The ``ctx`` argument of a job, which provides steps, signals, child jobs and events.
 
     Attributes:
@@ -90,7 +89,7 @@ class JobContext(DeprecatedMethods):
 
         Raises:
             ValueError: The name is invalid.
-            StepReused: The name was already used in this run and ``STRICT_STEPS`` is enabled.
+            ReplayDiverged: The name was already used in this run. The job is frozen.
             StepTooLarge: The encoded result exceeds ``MAX_STEP_BYTES``.
             ValueError: The result is not JSON-serializable. The job fails without a retry.
             ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.

@@ -1,1 +1,1 @@
-"""The parts of the engine that exist only for the programs of earlier releases. ``durable`` has its own."""
+"""The parts of the engine that exist only for the data of earlier releases. ``durable`` has its own."""

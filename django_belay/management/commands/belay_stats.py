@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import dataclasses
-from datetime import datetime, timedelta
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -64,7 +63,7 @@ class Command(output.PrintingCommand):
             data = {
                 "problems": [problem.as_dict() for problem in problems],
                 "queues": queues,
-                **({"rates": [_add_booked_until(rate, metrics.now) for rate in rates]} if rates else {}),
+                **({"rates": rates} if rates else {}),
                 "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
                 "journal": stats if is_journal else None,
                 "postgres": None if is_journal else stats,
@@ -158,11 +157,6 @@ def _describe_quota(usage: RateUsage, rate: Rate) -> dict[str, Any]:
         "paused_keys": usage.paused_keys,
         "paused_until": usage.paused_until,
     }
-
-
-def _add_booked_until(rate: dict[str, Any], now: datetime) -> dict[str, Any]:
-    """Add the key with which 1.2 reported the end of a backlog."""
-    return {**rate, "booked_until": now + timedelta(seconds=rate["backlog_s"]) if rate["backlog_s"] else None}
 
 
 def _find_keys(metrics: Metrics, names: set[str]) -> dict[str, BusiestKeys]:

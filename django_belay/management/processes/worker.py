@@ -67,7 +67,7 @@ class Overrides:
     verbosity: int = 1
     #: Whether the supervisor sends the socket of a fork server before its first message.
     receives_fork_server: bool = False
-    #: Whether to wait for the supervisor's ``inherited`` message, which earlier releases do not send.
+    #: Whether to wait for the supervisor's ``inherited`` message before claiming jobs.
     inherits_slots: bool = False
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:

@@ -112,5 +112,5 @@ def _describe_row(job: NewJob, registry: Registry, captured: set[str], identity:
     if options.unique or is_next(key) or key.startswith(DERIVED_PREFIX):
         key = ""
     partition_key = None if options.partition_key else job.partition_key
-    # With the default queue in its place, workers of earlier releases can still match a plain enqueue.
+    # The queue is not part of the identity. Recorded hashes have this constant in its place.
     return ["default", job.input, meta, key, partition_key, job.workflow_id, job.wf_name]

@@ -88,8 +88,7 @@ class SignalWait(Wait[JSON]):
 
     def _describe(self) -> dict[str, JSON]:
         """Return the record that the wait makes before it first parks."""
-        attempt = self._job_run.run.job.attempt
-        return wait_record(until=self.deadline, newer_than=self.signal.newer_than, attempt=attempt)
+        return wait_record(until=self.deadline, newer_than=self.signal.newer_than)
 
     def find(self) -> WaitOutcome | None:
         """Return the signal that ends the wait, if it has arrived."""
