@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from django_belay.engine.caller.sequences import StepInfo
 from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import Stream, find_streams
@@ -273,7 +274,8 @@ def list_parts(value: object) -> list[object]:
     """Return a value and everything that its plain data holds, except for scalars."""
     pending, parts = [value], {}
     for item in pending:
-        if type(item) not in SCALARS and id(item) not in parts:
+        # A StepInfo holds only scalars, and reading its key would record that the step has used it.
+        if type(item) not in SCALARS and type(item) is not StepInfo and id(item) not in parts:
             parts[id(item)] = item
             pending += (read_items(item) or {}).values()
     return list(parts.values())
