@@ -259,15 +259,13 @@ def set_clock(project: Project, now: datetime) -> None:
 
 
 def write_surface(source: Path, target: Path) -> None:
-    for module in ("surface.py", "samples.py", "rpc_samples.py"):
+    for module in ("surface.py", "samples.py"):
         shutil.copy(Path(__file__).with_name(module), source / "tests/compat")
     environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "tests.settings"}
     for name, function in (
         ("surface.json", "surface.describe"),
         ("integrations.json", "surface.describe_integrations"),
         ("samples.json", "samples.describe"),
-        ("rpc_operations.json", "rpc_samples.describe_operations"),
-        ("rpc_samples.json", "rpc_samples.describe"),
     ):
         program = DESCRIBE.format(function.partition(".")[0], function)
         surface = json.loads(run(sys.executable, "-c", program, cwd=source, env=environment))
@@ -277,7 +275,8 @@ def write_surface(source: Path, target: Path) -> None:
 
 def leave_unfinished(project: Project, source: Path) -> None:
     """Run the jobs as far as they can go, then kill the worker in the middle of four."""
-    scenario.create(project, "old", CLOCK="clock.ShiftedClock")
+    # With one attempt, a step that fails stops its job in the same run.
+    scenario.create(project, "old", CLOCK="clock.ShiftedClock", STEP_DEFAULTS={"max_attempts": 1})
     project.write("clock.py", CLOCK)
     project.environment["PYTHONPATH"] = str(source)
     assert project.python("import django_belay; print(django_belay.__file__)").startswith(str(source))
@@ -289,12 +288,12 @@ def leave_unfinished(project: Project, source: Path) -> None:
     for _ in range(3):  # --until-empty would wait for the retry
         project.manage("belay_worker", "--once")
     for _ in range(2):  # A worker that is stopping suspends a job instead of waiting in place.
-        scenario.work_with_step_defaults(project)
+        scenario.work_on(project, "bank")
     assert "booked parked 2" in project.notes(), project.jobs()
-    scenario.work_with_freezing(project)
-    scenario.work_with_strict_undo(project)
+    scenario.work_on(project, "clinic")
+    scenario.work_on(project, "bakery")
     project.python(INTERVENE)
-    scenario.work_with_freezing(project, "changed")
+    scenario.work_on(project, "clinic", "changed")
     for _ in range(3):  # An unfrozen parent, its child, and the parent again.
         project.manage("belay_worker", "--once")
     project.close()

@@ -9,6 +9,8 @@ from tests.projects.project import Project
 DATA = Path(__file__).parent / "releases"
 RELEASES = sorted(DATA.glob("*"))
 PREVIOUS_RELEASE = "c87bd52d"
+#: The keys of ``BELAY`` that the previous release needs to behave as its manual describes.
+PREVIOUS_SETTINGS = {"DEFAULTS": "1.5"}
 #: The releases that have ``@step`` and the other features that the app ``studio`` uses.
 SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
 #: The releases that have messages and the other features that the app ``market`` uses.
@@ -23,12 +25,13 @@ SINCE_1_2 = [release for release in SINCE_1_1 if release.name != "c1bdd508"]
 SINCE_1_3 = [release for release in SINCE_1_2 if release.name != "31126db6"]
 #: The releases that freeze a job after an accident, as the app ``garage`` needs.
 SINCE_1_4 = [release for release in SINCE_1_3 if release.name != "8b0a6482"]
-#: The releases that have ``STRICT_UNDO`` and run rules, as the app ``bakery`` needs.
+#: The releases that freeze a job after a handler's step, and state run rules, as the app ``bakery`` needs.
 SINCE_1_5 = [release for release in SINCE_1_4 if release.name != "b09babb7"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
 SETTINGS = """
+    import os
     from django_belay.databases import with_belay_index
 
     if "STORAGE" in BELAY:
@@ -521,10 +524,10 @@ DEPOT_JOBS = """
         return [post(), version()]
 """
 BANK_SETTINGS = """
-    import os
     INSTALLED_APPS += ["bank"]
-    if "BANK" in os.environ:  # These settings would change what the other jobs do.
-        BELAY.update(QUEUES={"bank": 1}, STRICT_REPLAY=True, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5})
+    if os.environ.get("QUEUE") == "bank":
+        BELAY["QUEUES"] = {"bank": 1}
+        BELAY.pop("STEP_DEFAULTS", None)  # Its steps back off, even while a release is recorded.
 """
 # Each call of a step's function leaves the note "booked LABEL".
 BANK_JOBS = """
@@ -605,7 +608,7 @@ BANK_JOBS = """
 HOTEL_SETTINGS = """
     INSTALLED_APPS += ["hotel"]
     BELAY["QUEUES"]["hotel"] = {"limit": 15, "partition": ("input", "name"), "fair": True, "total_limit": 15}
-    BELAY.update(JOB_LOGS=True, RATES={"calls": {"allowed": 1, "period": 3600, "per_key": True}})
+    BELAY["RATES"] = {"calls": {"allowed": 1, "period": 3600, "per_key": True}}
 """
 # Each call of a step's function leaves the note "served LABEL".
 HOTEL_JOBS = """
@@ -713,8 +716,8 @@ HOTEL_JOBS = """
 """
 CLINIC_SETTINGS = """
     INSTALLED_APPS += ["clinic"]
-    if "CLINIC" in os.environ:
-        BELAY.update(QUEUES={"clinic": 1}, STRICT_REPLAY="freeze")
+    if os.environ.get("QUEUE") == "clinic":
+        BELAY["QUEUES"] = {"clinic": 1}
 """
 CLINIC_JOBS = """
     import os
@@ -731,7 +734,7 @@ CLINIC_JOBS = """
 
     @job(queue="clinic", max_attempts=1)
     def visit(ctx):
-        first = vaccinate() if os.environ["CLINIC"] == "changed" else examine()
+        first = vaccinate() if os.environ["CODE"] == "changed" else examine()
         return [first, ctx.wait_signal("results"), examine()]
 """
 GARAGE_SETTINGS = """
@@ -764,11 +767,11 @@ GARAGE_JOBS = """
     def lock_up() -> str:
         return work("lock up")
 
-    @job(max_attempts=1, freeze_on_error=True)
+    @job(max_attempts=1)
     def repair(name: str):
         return [charge(name), order(name)]
 
-    @job(max_attempts=1, freeze_on_error=True)
+    @job(max_attempts=1)
     def overhaul():
         charged = charge("overhaul")
         try:
@@ -781,14 +784,14 @@ GARAGE_JOBS = """
     def supply():
         return order("supply")
 
-    @job(max_attempts=1, freeze_on_error=True)
+    @job(max_attempts=1)
     def outsource(ctx):
         return [charge("outsource"), *ctx.map_children("supply", supply, [{}])]
 """
 BAKERY_SETTINGS = """
     INSTALLED_APPS += ["bakery"]
-    if "BAKERY" in os.environ:
-        BELAY.update(QUEUES={"bakery": 2}, FREEZE_ON_ERROR=True, STRICT_UNDO=True)
+    if os.environ.get("QUEUE") == "bakery":
+        BELAY["QUEUES"] = {"bakery": 2}
 """
 # Each call of a step's function leaves the note "baked LABEL".
 BAKERY_JOBS = """
@@ -909,19 +912,7 @@ def create(
     project.environment["VERSION"] = version
 
 
-def work_with_step_defaults(project: Project) -> None:
-    """Run the due jobs of the queue ``bank``."""
-    with mock.patch.dict(project.environment, BANK="1"):
-        project.manage("belay_worker", "--once", "--queue=bank")
-
-
-def work_with_freezing(project: Project, code: str = "original") -> None:
-    """Run the due jobs of the queue ``clinic``, with their "original" or "changed" code."""
-    with mock.patch.dict(project.environment, CLINIC=code):
-        project.manage("belay_worker", "--once", "--queue=clinic")
-
-
-def work_with_strict_undo(project: Project) -> None:
-    """Run the due jobs of the queue ``bakery``."""
-    with mock.patch.dict(project.environment, BAKERY="1"):
-        project.manage("belay_worker", "--once", "--queue=bakery")
+def work_on(project: Project, queue: str, code: str = "original") -> None:
+    """Run the due jobs of a queue that the other workers leave alone. The clinic also has "changed" code."""
+    with mock.patch.dict(project.environment, QUEUE=queue, CODE=code):
+        project.manage("belay_worker", "--once", f"--queue={queue}")

@@ -278,7 +278,7 @@ def test_unfinished_jobs_resume(project, release, name):
         assert project.python(RESUME_DEPOT) == "succeeded ready held held held"
     if with_bank:
         project.python(RESUME_BANK)
-        scenario.work_with_step_defaults(project)
+        scenario.work_on(project, "bank")
     if with_hotel:
         project.python(RESUME_HOTEL)
     project.start_worker()
@@ -462,8 +462,8 @@ def check_hotel(project):
 
 def check_clinic(project):
     assert project.python('print(client.find("visit").job.state)') == "paused"
-    project.manage("belay_jobs", "unfreeze", "--mismatched")
-    scenario.work_with_freezing(project)
+    project.manage("belay_jobs", "unfreeze", "--auto-frozen")
+    scenario.work_on(project, "clinic")
     assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
 
 
@@ -484,7 +484,7 @@ def check_bakery(project):
     project.python(RESUME_BAKERY)
 
     def list_baked():
-        scenario.work_with_strict_undo(project)
+        scenario.work_on(project, "bakery")
         return sorted(note.removeprefix("baked ") for note in project.notes() if note.startswith("baked "))
 
     project.until(lambda: len(list_baked()) >= 2)

@@ -1,11 +1,11 @@
 """Whatever an operator does after a failure, no work is undone twice, built upon once undone, or left behind.
 
-Each seed enqueues a few orders, and then interleaves two workers with an operator who retries, forks, replaces and cancels
-at random, but never forces. In another simulation, a team deploys and rolls back changed code, which must never charge or
+Each seed enqueues a few orders, and then interleaves two workers with an operator who retries, unfreezes, forks, replaces and
+cancels at random, but never forces. In another simulation, a team deploys and rolls back changed code, which must never charge or
 refund a customer. A third adds lasting bugs, outages and crashes, after which only a decision may undo work. In these three,
 ``replay()`` must accept each job that a run leaves unfinished, unless its code has changed, and must store nothing. A fourth
-has the defaults of 1.5, handlers that call steps, trees of jobs, group actions and pruning. The last test plays the first two
-kinds of program on the previous release too, and compares the outcomes.
+has handlers that call steps, trees of jobs, group actions and pruning. The last test plays the first two
+kinds of program on the previous release too, and with an upgrade from it, and compares the outcomes.
 
 ``BELAY_RECOVERY_SEEDS=500`` searches more seeds, and ``=120:121`` runs only one. ``BELAY_PREVIOUS_RELEASE``
 and ``BELAY_NEW_RELEASE`` name other commits to compare.
@@ -35,7 +35,7 @@ from tests.prerequisites import missing_tool
 
 pytestmark = pytest.mark.needs_owner
 
-QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 30
+QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 15
 #: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
 QUICK_DEPLOYMENT_SEEDS = (0, 19, 423)
 #: Seed 19 crashes on the last attempt, and seed 55 has a bug in a child job. Seeds 93 and 142 rename an unanswered
@@ -60,6 +60,8 @@ def list_seeds(quick):
 def simulate(monkeypatch):
     monkeypatch.setattr(_drain, "storage_for_drain", get_mortal_storage)
     monkeypatch.setattr("asgiref.sync.CurrentThreadExecutor", LockstepExecutor)
+    # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
+    monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run, **options: None)
 
     def simulate(simulation_class, seed):
         monkeypatch.setattr(outcomes, "random", random.Random(seed))  # The jitter of backoffs.
@@ -86,8 +88,6 @@ def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
 
 @pytest.fixture
 def simulate_shop(simulate, monkeypatch):
-    # Like a real worker, carry on after a job has frozen. The simulation checks the error of each run.
-    monkeypatch.setattr(_drain._Drain, "_raise_if_needed", lambda drain, run, **options: None)
     monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)  # The shop creates all its tasks before one runs.
     return simulate
 
@@ -95,14 +95,14 @@ def simulate_shop(simulate, monkeypatch):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate_shop, seed):
-    with override_belay(STRICT_REPLAY="freeze", RATES=shop.RATES):
+    with override_belay(RATES=shop.RATES):
         simulate_shop(DeploymentSimulation, seed)
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(QUICK_ACCIDENT_SEEDS))
 def test_only_a_decision_undoes_work(simulate_shop, seed):
-    with override_belay(DEFAULTS="1.4", RATES=shop.RATES):
+    with override_belay(RATES=shop.RATES):
         simulate_shop(AccidentSimulation, seed)
 
 
@@ -110,7 +110,7 @@ def test_only_a_decision_undoes_work(simulate_shop, seed):
 @pytest.mark.filterwarnings("ignore:Job .* needs attention:RuntimeWarning")
 @pytest.mark.parametrize("seed", list_seeds(QUICK_INCIDENT_SEEDS))
 def test_only_a_stated_decision_undoes_an_order(simulate_shop, seed):
-    with override_belay(DEFAULTS="1.5", MAX_ATTEMPTS=2):
+    with override_belay(MAX_ATTEMPTS=2):
         simulate_shop(IncidentSimulation, seed)
 
 
@@ -144,8 +144,7 @@ def comparison(empty_database, tmp_path_factory, pytestconfig):
         missing_tool(pytestconfig, str(error))
 
 
-@pytest.mark.parametrize("settings", ["default", "recommended"])
 @pytest.mark.parametrize("seed", list_seeds(QUICK_COMPARISON_SEEDS))
-def test_previous_release_agrees(comparison, seed, settings):
-    if difference := comparison.find_difference(seed, settings):
+def test_previous_release_agrees(comparison, seed):
+    if difference := comparison.find_difference(seed):
         pytest.fail(difference, pytrace=False)

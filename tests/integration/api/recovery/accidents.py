@@ -6,30 +6,18 @@ from io import StringIO
 from django.core.management import call_command
 
 from django_belay.contract.state import INCOMPLETE
-from django_belay.db import storage_for_client
-from django_belay.exceptions import (
-    ConfigurationError,
-    JobError,
-    LeaseLost,
-    ReplayDiverged,
-    Shutdown,
-    SignalTimeout,
-    StepMismatch,
-)
+from django_belay.exceptions import ConfigurationError, JobError, LeaseLost, Shutdown
 from tests.integration.api.recovery import shop
-from tests.integration.api.recovery.decisions import DecisionLedger, ServerError
 from tests.integration.api.recovery.deployments import DeploymentSimulation, ShopWorker
 from tests.integration.api.recovery.releases import PAYMENTS, Line, Release
 from tests.integration.api.recovery.simulations import list_jobs
+from tests.integration.api.recovery.stripe_ledger import ServerError, StripeLedger
 from tests.integration.api.recovery.workers import Declined
 
 #: A bug, an outage, an error that is never retried, and a crash.
 DEFECTS = (TypeError, ConnectionError, ConfigurationError, LeaseLost)
 ACCIDENTS = (*DEFECTS, ServerError, JobError)
 ORDER = re.compile(r"order \d+")
-#: The last function in a call's name, without which it is a position, and the call that a refusal names.
-CALL = re.compile(r"\w+(?=#\d+$)")
-UNREACHED = re.compile(r"without reaching '(.+?)', which an earlier run started")
 MAX_DEFECTS, DAY_S = 2, 25 * 3600
 
 
@@ -40,6 +28,7 @@ class AccidentWorker(ShopWorker):
         defects: The error at each place. All workers share them.
     """
 
+    accidents = ACCIDENTS
     #: How the places begin at which a defect is likely, as it is anywhere in a child job.
     weak_places = ("after it charged",)
     rates = {
@@ -66,9 +55,6 @@ class AccidentWorker(ShopWorker):
             raise LeaseLost if self.is_dead else defect(where)
         super().hazard(where)
 
-    def _note_decline(self):
-        self.ledger.note_decision(self.job_id, "gives up")
-
     def decides_to_fail(self):
         if decides := self._happens("fail"):
             self.ledger.note_decision(self.job_id, "calls fail()")
@@ -78,21 +64,6 @@ class AccidentWorker(ShopWorker):
         """Return the error with which the payment service answers a new key, if any."""
         return self._random.choice([Declined, ServerError]) if self._happens("answer") else None
 
-    def _judge(self, run):
-        ledger, error = self.ledger, run.error
-        if isinstance(error, StepMismatch | ReplayDiverged):
-            ledger.note_mismatch(run.job_id)
-        elif isinstance(error, SignalTimeout):  # It is retried like any error.
-            ledger.require(run.state != "paused", run.job_id, "was frozen after a decision")
-        elif isinstance(error, Declined) or (
-            isinstance(error, JobError) and ledger.has_decided(error.job_id)
-        ):
-            ledger.require(run.state in ("failed", "cancelled"), run.job_id, "went on after a decision")
-        else:
-            ledger.require(error is None or isinstance(error, ACCIDENTS), run.job_id, f"raised {error!r}")
-        if run.state == "failed":
-            ledger.require_decision_or_no_work(run.job_id, "failed")
-
 
 class AccidentSimulation(DeploymentSimulation):
     """Releases also rename payments, and move them into child jobs.
@@ -100,7 +71,7 @@ class AccidentSimulation(DeploymentSimulation):
     A team that isn't careful may be *forgetful*: it forgets one guard, and ends with one release that repairs it.
     """
 
-    ledger_class, worker_class = DecisionLedger, AccidentWorker
+    ledger_class, worker_class = StripeLedger, AccidentWorker
     moves = 50
 
     def __init__(self, seed, clock):
@@ -213,23 +184,10 @@ class AccidentSimulation(DeploymentSimulation):
                 self.ledger.require(self.ledger.get_order(one.id) in mismatched, one.id, "is still frozen")
             if any(one.job.parent_id for one in self.list_orders("failed")):
                 self.resume_all()  # A job that a mismatch froze has only now seen the failure of its child.
-        for one in filter(self.is_displaced, self.list_orders("paused")):
-            self.cancel_order(one)
-            self.settle()
+        if not self.repair:
+            self.cancel_displaced()
         for one in reversed(list_jobs(states=INCOMPLETE)):
             self.ledger.require(False, one.id, f"remained {one.state} under {', '.join(map(str, releases))}")
-
-    def is_displaced(self, order):
-        """Return whether, after an unguarded change, another step has finished in the place of an unanswered call.
-
-        No earlier release resumes such a job. The manual asks for code that is written for it, so the team gives up.
-        """
-        names = [step.name for step in storage_for_client().storage.get_steps(order.id)]
-        finished = {CALL.sub("", name) for name in names if not name.startswith("$")}
-        unanswered = {
-            call for entry in order.job.errors for call in UNREACHED.findall(str(entry.get("difference")))
-        }
-        return not self.repair and any(CALL.sub("", call) in finished for call in unanswered - set(names))
 
     def resume_all(self):
         if self.list_orders("paused") and not self.ledger.faults:

@@ -1,6 +1,5 @@
-"""Play a seed on two releases, and on both in turn, and explain how the outcomes differ."""
+"""Play a seed on each of two releases, and with an upgrade between them, and explain how the outcomes differ."""
 
-import ast
 import json
 import os
 import re
@@ -8,16 +7,14 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from difflib import unified_diff
-from itertools import combinations
 from random import Random
 from tempfile import TemporaryFile
 
 from tests.compat.previous import extract
-from tests.integration.api.recovery.corrections import CORRECTIONS
+from tests.compat.scenario import PREVIOUS_SETTINGS
 from tests.prerequisites import ROOT
 
-#: The release that starts the jobs, and the one that finishes them.
-ROUTES = [("new", "new"), ("previous", "new"), ("new", "previous")]
+SETTINGS = {"previous": PREVIOUS_SETTINGS, "new": {}}
 
 
 class Process:
@@ -58,17 +55,11 @@ class Process:
         self._errors.close()
 
 
-def read_recommended_settings(source):
-    return ast.literal_eval(
-        re.search(r"^BELAY = (\{.*?\})$", (source / "README.md").read_text(), re.M | re.S)[1]
-    )
-
-
 @contextmanager
 def start_comparison(previous, new, directory, database):
     """Yield a comparison of two commits on an empty database. Without ``new``, use the working tree."""
     sources = {
-        "previous": extract(previous, directory / "previous", "django_belay", "README.md"),
+        "previous": extract(previous, directory / "previous"),
         "new": extract(new, directory / "new") if new else ROOT,
     }
     (directory / "database.json").write_text(json.dumps(database))
@@ -79,49 +70,33 @@ def start_comparison(previous, new, directory, database):
         for side, process in processes.items():  # The new release upgrades the previous one's database.
             assert process.call("locate").startswith(str(sources[side] / "django_belay"))
             process.call("migrate")
-        yield Comparison(processes, read_recommended_settings(sources["previous"]))
+        yield Comparison(processes)
 
 
 class Comparison:
-    def __init__(self, processes, recommended):
-        self._processes, self._settings = processes, {"default": {}, "recommended": recommended}
+    def __init__(self, processes):
+        self._processes = processes
 
-    def find_difference(self, seed, settings):
-        """Describe the first route whose outcome is not that of the previous release, unless it is a correction."""
-        options = self._settings[settings]
-        expected = self._play(seed, options, [("previous", ())])
+    def find_difference(self, seed):
+        """Describe how the outcome differs from the previous release's, on the new one or after an upgrade to it."""
+        expected = self._play("previous", seed)
         # Both releases would agree on a program that is broken.
         assert not [line for line in expected["outcome"] if re.search(r" raised .*<-- FAULT$", line, re.S)]
-        handover = Random(seed).randint(1, max(expected["turns"] - 1, 1))
-        for route in ROUTES if expected["turns"] > 1 else ROUTES[:1]:
-            outcome = self._play(seed, options, [(side, ()) for side in route], handover)["outcome"]
-            if outcome == expected["outcome"]:
-                continue
-            for workarounds in list_subsets(CORRECTIONS):
-                legs = [("previous", workarounds if side == "new" else ()) for side in route]
-                if outcome == self._play(seed, options, legs, handover)["outcome"]:
-                    break
-            else:
-                label = "new" if route == ROUTES[0] else f"{route[0]} until run {handover}, then {route[1]}"
-                lines = unified_diff(expected["outcome"], outcome, "previous", label, n=1000, lineterm="")
-                return "\n".join([f"Seed {seed} differs with the {settings} settings.", *lines])
+        for label, actual in self._play_routes(seed, expected["turns"]):
+            if actual["outcome"] != expected["outcome"]:
+                outcomes = expected["outcome"], actual["outcome"]
+                lines = unified_diff(*outcomes, "previous", label, n=1000, lineterm="")
+                return "\n".join([f"Seed {seed} differs.", *lines])
         return None
 
-    def _play(self, seed, options, legs, handover=None):
-        """Play with the side and the workarounds of the first leg, and after the handover with those of the last."""
-        response = {"state": None}
-        for (side, workarounds), turns in [
-            (legs[0], handover if legs[0] != legs[-1] else None),
-            (legs[-1], None),
-        ]:
-            if "state" in response:
-                arguments = {"seed": seed, "options": options, "workarounds": workarounds, "turns": turns}
-                # A fault appears in the outcome, and so differs from the previous release's.
-                arguments["checks_replays"] = side == "new"
-                response = self._processes[side].call("play", **arguments, **response)
-        return response
+    def _play_routes(self, seed, turns):
+        yield "new", self._play("new", seed)
+        if turns > 1:
+            handover = Random(seed).randint(1, turns - 1)
+            state = self._play("previous", seed, turns=handover)["state"]
+            yield f"previous until run {handover}, then new", self._play("new", seed, state)
 
-
-def list_subsets(names):
-    """Return the subsets that are not empty. The whole set usually fits, so it comes first."""
-    return [subset for size in range(len(names), 0, -1) for subset in combinations(names, size)]
+    def _play(self, side, seed, state=None, turns=None):
+        # A replay's fault appears in the outcome, which then differs from the previous release's.
+        arguments = {"options": SETTINGS[side], "checks_replays": side == "new"}
+        return self._processes[side].call("play", seed=seed, state=state, turns=turns, **arguments)

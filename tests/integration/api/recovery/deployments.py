@@ -1,21 +1,25 @@
 """A team that deploys and rolls back at random, while two workers run its orders."""
 
+import re
 from io import StringIO
 
 from django.core.management import call_command
 
 from django_belay.contract.state import INCOMPLETE
+from django_belay.db import storage_for_client
 from django_belay.engine.run import current_run
-from django_belay.exceptions import JobError, ReplayDiverged, Shutdown, StepMismatch
+from django_belay.exceptions import JobError, ReplayDiverged, Shutdown, SignalTimeout, StepMismatch
 from django_belay.problems import find_problems
 from tests.integration.api.recovery import shop
-from tests.integration.api.recovery.internals import outcomes
 from tests.integration.api.recovery.payments import PaymentLedger
 from tests.integration.api.recovery.releases import PAYMENTS, Release
 from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
 from tests.integration.api.recovery.workers import Declined, Worker
 
 MAX_RELEASES = 8
+#: The last function in a call's name, without which it is a position, and the call that a refusal names.
+CALL = re.compile(r"\w+(?=#\d+$)")
+UNREACHED = re.compile(r"without reaching '(.+?)', which an earlier run started")
 
 
 class ShopWorker(Worker):
@@ -28,6 +32,8 @@ class ShopWorker(Worker):
     """
 
     stopped_in = None
+    #: The errors that a run may end with, although they decide nothing.
+    accidents = (ConnectionError, JobError)
     rates = {
         "pause": (0.05, 0.2),
         "crash": (0.01, 0.03),
@@ -50,25 +56,19 @@ class ShopWorker(Worker):
         self._judge(run)
 
     def _judge(self, run):
-        if isinstance(run.error, StepMismatch | ReplayDiverged):
-            self.ledger.note_mismatch(run.job_id)
-        elif isinstance(run.error, JobError) or outcomes.RECORDED_FAILURE in getattr(
-            run.error, "__notes__", ()
+        ledger, error = self.ledger, run.error
+        if isinstance(error, StepMismatch | ReplayDiverged):
+            ledger.note_mismatch(run.job_id)
+        elif isinstance(error, Declined | SignalTimeout) or (
+            isinstance(error, JobError) and ledger.has_decided(error.job_id)
         ):
-            self.ledger.note_failure(run.job_id)  # A child's failure is checked for the child.
-        elif isinstance(run.error, ConnectionError):
-            self.ledger.note_setback(run.job_id)
+            ledger.require(run.state in ("failed", "cancelled"), run.job_id, "went on after a decision")
         else:
-            self.ledger.require(isinstance(run.error, Declined | None), run.job_id, f"raised {run.error!r}")
+            ledger.require(
+                error is None or isinstance(error, self.accidents), run.job_id, f"raised {error!r}"
+            )
         if run.state == "failed":
-            self.ledger.require_real_failure(run.job_id, "failed")
-
-    def maybe_die(self, where):
-        try:
-            super().maybe_die(where)
-        finally:
-            if self.is_dead:
-                self.ledger.note_setback(self.job_id)
+            ledger.require_decision_or_no_work(run.job_id, "failed")
 
     def hazard(self, where):
         """Also stop cleanly, as a worker does when its grace period ends."""
@@ -85,11 +85,11 @@ class ShopWorker(Worker):
             raise Shutdown
 
     def _note_decline(self):
-        self.ledger.note_failure(self.job_id)
+        self.ledger.note_decision(self.job_id, "gives up")
 
 
 class DeploymentSimulation(Simulation):
-    """The code changes under the orders. In some seeds, the team follows the manual, and no job may freeze."""
+    """The code changes under the orders. In some seeds, the team follows the manual, and no job may differ from its history."""
 
     ledger_class, worker_class = PaymentLedger, ShopWorker
     max_orders, moves = 3, 60
@@ -164,12 +164,12 @@ class DeploymentSimulation(Simulation):
         if frozen := self.list_orders("paused"):
             for order in frozen:
                 self.ledger.tell(order.id, "is RESUMED")
-            call_command("belay_jobs", "unfreeze", "--mismatched", stdout=StringIO())
+            call_command("belay_jobs", "unfreeze", "--auto-frozen", stdout=StringIO())
 
     def cancel_order(self, order, *, tree=False):
         for one in self.list_orders():
             if one.id == order.id or (tree and one.job.parent_id == order.id):
-                self.ledger.note_failure(one.id)
+                self.ledger.note_cancellation(one.id)
         super().cancel_order(order, tree=tree)
 
     def finish(self):
@@ -184,8 +184,26 @@ class DeploymentSimulation(Simulation):
                 self.install(release, self.workers)
                 self.resume()
                 self.settle()
+        self.cancel_displaced()
         for one in reversed(list_jobs(states=INCOMPLETE)):  # A frozen child comes before its parent.
             self.ledger.require(False, one.id, f"remained {one.state} under every release")
+
+    def cancel_displaced(self):
+        for one in filter(self.is_displaced, self.list_orders("paused")):
+            self.cancel_order(one)
+            self.settle()
+
+    def is_displaced(self, order):
+        """Return whether, after an unguarded change, another step has finished in the place of an unanswered call.
+
+        No earlier release resumes such a job. The manual asks for code that is written for it, so the team gives up.
+        """
+        names = [step.name for step in storage_for_client().storage.get_steps(order.id)]
+        finished = {CALL.sub("", name) for name in names if not name.startswith("$")}
+        unanswered = {
+            call for entry in order.job.errors for call in UNREACHED.findall(str(entry.get("difference")))
+        }
+        return any(CALL.sub("", call) in finished for call in unanswered - set(names))
 
     def check_visible(self):
         keys = [problem.key for problem in find_problems()]

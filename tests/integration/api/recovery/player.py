@@ -54,8 +54,8 @@ class Player:
     """The imports in its methods need the settings."""
 
     def __init__(self, directory):
+        from django_belay.engine.durable.step_calls import step_call
         from django_belay.testing import _drain
-        from tests.integration.api.recovery.internals import step_call
         from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
 
         # As in test_recovery_model.py.
@@ -70,14 +70,13 @@ class Player:
     def migrate(self):
         call_command("migrate", run_syncdb=True, skip_checks=True, verbosity=0)
 
-    def play(self, seed, options, workarounds, state, turns, checks_replays):
+    def play(self, seed, options, state, turns, checks_replays):
         """Start a relay or continue its ``state``. Return its outcome, or its state after the given turns."""
-        from tests.integration.api.recovery import corrections, handover, relays, shop
-        from tests.integration.api.recovery.internals import outcomes
+        from django_belay.engine.durable.calls import keys
+        from django_belay.engine.endings import outcomes
+        from tests.integration.api.recovery import handover, relays, shop
 
-        corrections.active = set(workarounds)
-        if keys := sys.modules.get("django_belay.engine.durable.calls.keys"):
-            keys.asks_on_loop.clear()
+        keys.asks_on_loop.clear()
         relay_class = relays.choose_relay(seed)
         if relay_class.worker_class not in self._workers:
             self._workers[relay_class.worker_class] = relay_class.worker_class()

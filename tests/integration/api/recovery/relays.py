@@ -10,7 +10,7 @@ from random import Random
 
 from django.contrib.auth.models import Group
 
-from django_belay import conf
+from django_belay import conf, current_context
 from django_belay._api.fork import prepare_fork
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import INCOMPLETE
@@ -18,7 +18,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import Shutdown
 from django_belay.records.job_log import Tail
 from django_belay.records.reserved import DIVERGED, LOG_SIGNAL
-from tests.integration.api.recovery import baskets, edits, probes, shop
+from tests.integration.api.recovery import edits, probes, shop
 from tests.integration.api.recovery.deployments import DeploymentSimulation, ShopWorker
 from tests.integration.api.recovery.models import MODELS
 from tests.integration.api.recovery.payments import PaymentLedger
@@ -122,10 +122,6 @@ class Relay:
         if move:
             move()
 
-    def unfreeze(self, order):
-        self.ledger.tell(order.id, "is RESUMED")
-        order.unfreeze()
-
     def prepare_fork_slowly(self, *args, **kwargs):
         return prepare_fork(*args, **kwargs)
 
@@ -159,6 +155,13 @@ class SagaRelay(Relay, SagaSimulation):
     pass
 
 
+def create_meta(seed):
+    """Give one order in four a basket, whose keys its job must see in the same order after an upgrade."""
+    random = Random(f"{seed}/basket")
+    products = random.sample(["tea", "coffee", "buns", "apricots"], 4)
+    return {"basket": dict.fromkeys(products, 1)} if random.random() < 0.25 else {}
+
+
 class ShopLedger(PaymentLedger):
     """Also keeps what ``edits`` and ``probes`` note.
 
@@ -166,16 +169,15 @@ class ShopLedger(PaymentLedger):
         changes: By line, the fields that its step has changed, and the status before that.
         awaited: The signal of the latest line that waits.
         keys: The number of each idempotency key that a probe has read.
-        reordered: The jobs that ``baskets`` gives PostgreSQL's order.
     """
 
     def __init__(self):
         super().__init__()
-        self.awaited, self.keys, self.reordered = None, {}, set()
+        self.awaited, self.keys = None, {}
 
     def begin(self, job_id, release):
         super().begin(job_id, release)
-        if products := baskets.list_products(self.reordered):
+        if products := list(current_context().meta.get("basket", ())):
             self.tell(job_id, f"SEES the basket {products}")
 
     def note_work(self, job_id, purchase):
@@ -211,7 +213,7 @@ class ShopRelay(Relay, DeploymentSimulation):
             self.edits.model.objects.create()
             self.edits.model.objects.update(updated=self.clock.now())
         job = self.random.choice([shop.checkout, shop.checkout, shop.acheckout])
-        job = job.using(meta=baskets.create_meta(self.seed))
+        job = job.using(meta=create_meta(self.seed))
         self.ledger.tell(job.enqueue("order").id, f"is enqueued: {job.kind}")
 
     def take_turn(self):

@@ -3,7 +3,7 @@
 A *purchase* names one line of one order, and must be charged once. No argument depends on the position of its call.
 
 A payment has two other forms that make the same purchase: ``renamed_pay`` is another step, and ``delegated_pay`` is a child
-job. The part ``pay or renamed_pay`` chooses with ``next_call_was()``, which the previous release doesn't have.
+job. The part ``pay or renamed_pay`` chooses with ``next_call_was()``.
 """
 
 import asyncio
@@ -15,8 +15,16 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-import django_belay
-from django_belay import apatched, current_async_context, current_context, current_step, job, patched, step
+from django_belay import (
+    apatched,
+    current_async_context,
+    current_context,
+    current_step,
+    job,
+    next_call_was,
+    patched,
+    step,
+)
 from django_belay.exceptions import SignalTimeout, StepMismatch
 from tests.integration.api.recovery.jobs import hazard
 from tests.integration.api.recovery.releases import PAYMENTS, get_original
@@ -24,7 +32,6 @@ from tests.integration.api.recovery.workers import Declined
 
 RATES = {"shop": "1/m"}
 RETRIES = {"max_attempts": 2, "backoff": [1], "retry_on": ConnectionError}
-MAX_ATTEMPTS = 3
 DEADLINE_S = 200
 STEPS, ASYNC_STEPS = {}, {}
 #: A block has steps of its own. A rolled-back call may get other arguments in the next run, such as a new primary key,
@@ -65,7 +72,7 @@ def refund(purchase: str, result: str | None) -> None:
 
 @step
 def release_stock(purchase: str) -> None:
-    worker().ledger.require_real_failure(current_context().id, f"released the stock of {purchase}")
+    worker().ledger.require_decision(current_context().id, f"released the stock of {purchase}")
 
 
 def define(name, action, on_loop=None, **options):
@@ -124,7 +131,7 @@ def run_lines(scope, order):
 def repair(part, steps):
     """Return the first of two parts if an earlier run called it here, and otherwise the second."""
     first, _, second = part.partition(" or ")
-    return second if second and not django_belay.next_call_was(steps[first]) else first
+    return second if second and not next_call_was(steps[first]) else first
 
 
 def compute(order):
@@ -264,7 +271,7 @@ async def aouter_step(order: str) -> None:
     await sync_to_async(hazard)("at the end of outer_step")
 
 
-define_job = partial(job, max_attempts=MAX_ATTEMPTS, backoff=[1], give_up_on=Declined)
+define_job = partial(job, max_attempts=3, backoff=[1], give_up_on=Declined)
 
 
 def begin():

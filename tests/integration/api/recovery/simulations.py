@@ -1,4 +1,4 @@
-"""An operator who retries, forks, replaces and cancels jobs at random while two workers run them."""
+"""An operator who retries, unfreezes, forks, replaces and cancels jobs at random while two workers run them."""
 
 import random
 from unittest.mock import patch
@@ -15,7 +15,7 @@ from django_belay.records.fork import list_points
 from tests.integration.api.recovery import jobs, sagas
 from tests.integration.api.recovery.ledger import Ledger
 from tests.integration.api.recovery.saga_ledger import SagaLedger
-from tests.integration.api.recovery.workers import Worker
+from tests.integration.api.recovery.workers import STOPPED_EARLY, Worker
 
 ORDERS, MOVES, MAX_FORKS, MAX_EVENTS = 2, 50, 5, 1000
 PLENTY = Budget(usd=1000)
@@ -39,6 +39,7 @@ class Simulation:
         for order in range(ORDERS):
             self.enqueue(f"order {order}")
         weights = {self.work: 12, self.wait: 2, self.fork: 5, self.retry: 2, self.cancel: 1, self.signal: 1}
+        weights[self.resume] = 1
         for move in self.random.choices(list(weights), list(weights.values()), k=MOVES):
             if not self.ledger.faults:
                 move()
@@ -71,7 +72,9 @@ class Simulation:
         return self.list_orders("failed", "cancelled") + self.list_failed_cleanups()
 
     def list_failed_cleanups(self):
-        return [one for one in list_jobs(states=["failed"]) if self.ledger.get_aborted(one.id)]
+        """Return those that a retry can finish."""
+        failed = [one for one in list_jobs(states=["failed"]) if self.ledger.get_aborted(one.id)]
+        return [one for one in failed if STOPPED_EARLY not in str(one.job.errors[-1])]
 
     def enqueue(self, order):
         choice = self.random.choice
@@ -138,6 +141,14 @@ class Simulation:
         if is_done:
             self.ledger.note_retry(handle.id)
 
+    def resume(self):
+        for order in self.list_orders("paused"):
+            self.unfreeze(order)
+
+    def unfreeze(self, order):
+        self.ledger.tell(order.id, "is RESUMED")
+        order.unfreeze()
+
     def cancel(self):
         if orders := self.list_orders(*INCOMPLETE):
             self.cancel_order(self.random.choice(orders), tree=self.random.choice([False, True]))
@@ -164,6 +175,7 @@ class Simulation:
             length = len(self.ledger.events)
             self.wait()
             self.signal()
+            self.resume()
             for cleanup in self.list_failed_cleanups():
                 self.retry_job(cleanup)
             self.work()

@@ -1,4 +1,4 @@
-"""The promises of ``"DEFAULTS": "1.5"``, as the ticket shop's services and its staff see them.
+"""The promises about undoing work, as the ticket shop's services and its staff see them.
 
 Nothing is undone without a stated decision, and no effect happens twice. Nothing is delivered for a refunded order, or left
 owed, without a report. The ledger sees the requests, the exceptions that leave a job's function and the warnings that a
@@ -68,9 +68,6 @@ class TicketLedger(Story):
         """A job that runs again has lost its decision, as in a crash. A cancellation lasts."""
         self.tell(job_id, f"runs {self.get_row(job_id).input['order']}")
         self._decided.discard(job_id)
-
-    def note_setback(self, job_id):
-        """No number of them is a decision."""
 
     def note_exit(self, job_id, error):
         if self.is_decision(job_id, error):

@@ -8,7 +8,7 @@ from asgiref.current_thread_executor import CurrentThreadExecutor
 from django.db import connection, connections
 
 from django_belay.db import storage_for_drain
-from django_belay.exceptions import JobError, LeaseLost
+from django_belay.exceptions import JobError, LeaseLost, ReplayDiverged
 from django_belay.testing import drain
 from tests.integration.api.recovery.replays import check_replay
 
@@ -18,6 +18,8 @@ class Declined(Exception):
 
 
 TIMEOUT_S = 60
+#: In the error of a cleanup job that can't replay the code in which its job was cancelled. No retry gets further.
+STOPPED_EARLY = "its cleanup had to stop before that call"
 
 
 class Worker(threading.Thread):
@@ -96,6 +98,8 @@ class Worker(threading.Thread):
         if not self.is_dead:
             self.ledger.tell(run.job_id, f"is {run.state}" + (f": {run.error!r:.160}" if run.error else ""))
         is_expected = isinstance(run.error, ConnectionError | Declined | JobError | None)
+        if isinstance(run.error, ReplayDiverged) and STOPPED_EARLY in str(run.error):
+            is_expected = run.state == "failed" and self.ledger.get_aborted(run.job_id)
         self.ledger.require(is_expected, run.job_id, f"raised {run.error!r}")
 
     def _wait_for_turn(self):

@@ -1,14 +1,8 @@
-"""A payment service with the rules of Stripe's v1 API, and a ledger in which only a decision may undo work.
-
-A *decision* is an event of the simulation: a cancellation, ``ctx.fail()``, a decline, which is in every job's
-``give_up_on``, or a missed deadline. A job also shares the decision that has ended its child. The ledger never reads how
-the package has classified an error.
-"""
+"""A payment service with the rules of Stripe's v1 API, whose answers can be errors and whose keys expire."""
 
 from threading import current_thread as worker
 from typing import NamedTuple
 
-from django_belay import client
 from tests.integration.api.recovery.payments import PaymentLedger
 from tests.integration.api.recovery.releases import HARMLESS, get_original
 from tests.integration.api.recovery.workers import Declined
@@ -23,7 +17,7 @@ class Request(NamedTuple):
     idempotency_key: tuple[str, int]
 
 
-class DecisionLedger(PaymentLedger):
+class StripeLedger(PaymentLedger):
     """The service replays a key's first answer, even an error, and forgets the key after a day.
 
     Attributes:
@@ -33,20 +27,9 @@ class DecisionLedger(PaymentLedger):
 
     def __init__(self):
         super().__init__()
-        self.errors, self.mismatched, self._decided = {}, set(), set()
-        self._doers = {}
+        self.errors, self.mismatched, self._doers = {}, set(), {}
         # The day on which the service first saw each key, and the jobs whose old keys a person has looked up.
         self.day, self._first_seen, self._checked = 0, {}, set()
-
-    def begin(self, job_id, release):
-        """A job that runs again has lost its decision, as in a crash. A cancellation lasts."""
-        super().begin(job_id, release)
-        if worker().job_id == job_id:
-            self._decided.discard(job_id)
-
-    def note_decision(self, job_id, event):
-        self.tell(job_id, f"DECIDES: it {event}")
-        self._decided.add(job_id)
 
     def note_work(self, job_id, purchase):
         """A step without a key runs at least once, but a job never repeats the work of its child."""
@@ -57,30 +40,9 @@ class DecisionLedger(PaymentLedger):
         self.require(not is_repeated, job_id, f"repeated {purchase}, which its child had done")
         self._doers[purchase] = job_id
 
-    def note_setback(self, job_id):
-        """No number of them is a decision."""
-
     def note_mismatch(self, job_id):
         super().note_mismatch(job_id)
         self.mismatched.add(job_id)
-
-    def has_decided(self, job_id):
-        decided = self._decided | self._failed
-        children = (pk for pk, row in list(self._rows.items()) if row.parent_id == job_id)
-        ended = (pk for pk in children if client.get_row(pk).state in ("failed", "cancelled"))
-        return job_id in decided or any(map(self.has_decided, ended))
-
-    def require_real_failure(self, job_id, event):
-        has_decided = self.has_decided(self.get_aborted(job_id) or job_id)
-        self.require(has_decided, job_id, f"{event} without a decision")
-
-    def require_decision_or_no_work(self, job_id, event):
-        """A job with nothing to undo may fail by accident."""
-        if self._list_charged(job_id) - self._maybe_final:
-            self.require_real_failure(job_id, event)
-
-    def _list_charged(self, job_id):
-        return {charge.purchase for charge in self._charges.values() if charge.job_id == job_id}
 
     def pass_day(self):
         self.tell(None, "waits for MORE THAN A DAY")
@@ -122,7 +84,7 @@ class DecisionLedger(PaymentLedger):
         forms = {line.part for line in lines if not line.guards}
         if result is None and len({form for form in forms if get_original(form.split()[0]) == part}) > 1:
             self.tell(job_id, f"REFUNDS {purchase}, if it is still charged")
-            self.require_real_failure(job_id, f"refunded {purchase}")
+            self.require_decision(job_id, f"refunded {purchase}")
             self._maybe_final.add(purchase)
         else:
             super().refund(job_id, purchase, result, idempotency_key)
@@ -133,7 +95,5 @@ class DecisionLedger(PaymentLedger):
             delegated = purchases & charged - self._list_charged(job.id)
             self.require(delegated.isdisjoint(self._refunds), job.id, "succeeded, but its child was refunded")
             super().audit(job, purchases - delegated)
-        elif job.state == "cancelled" or self.has_decided(job.id):
-            super().audit(job, purchases)
         else:
-            self.require_decision_or_no_work(job.id, "failed")
+            super().audit(job, purchases)
