@@ -1,14 +1,27 @@
+from functools import cache
+
 import pytest
 
-from tests.compat.previous import MissingCommit, extract
+from tests.compat.previous import COMMITS, MissingCommit, extract
 from tests.compat.scenario import PREVIOUS_RELEASE
 from tests.prerequisites import missing_tool
 from tests.projects.conftest import project, storage  # noqa: F401
 
 
+@pytest.fixture(scope="session")
+def get_source(tmp_path_factory, pytestconfig):
+    """A function that returns a directory with the package of a release, given its version or commit."""
+
+    @cache
+    def get_source(release):
+        try:
+            return extract(COMMITS.get(release, release), tmp_path_factory.mktemp("release"))
+        except MissingCommit as error:
+            missing_tool(pytestconfig, str(error))
+
+    return get_source
+
+
 @pytest.fixture
-def previous_source(tmp_path_factory, pytestconfig):
-    try:
-        return extract(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous"))
-    except MissingCommit as error:
-        missing_tool(pytestconfig, str(error))
+def previous_source(get_source):
+    return get_source(PREVIOUS_RELEASE)

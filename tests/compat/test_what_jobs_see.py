@@ -1,15 +1,13 @@
-"""A job that the previous release has started goes on seeing what it saw, where the current code would show it more."""
-
-import json
+"""A job that 1.4 has started goes on seeing what it saw, where the current code would show it more."""
 
 import pytest
 
-from tests.integration.workers import stop_owner
+from tests.compat.previous import run
 from tests.prerequisites import ROOT
 
 SETTINGS = """
     ROOT_URLCONF, FORCE_SCRIPT_NAME = "urls", "/portal"
-    BELAY.update(STRICT_REPLAY="freeze", ENCRYPTION_KEYS=[b"k" * 32])
+    BELAY["ENCRYPTION_KEYS"] = [b"k" * 32]
 """
 URLS = """
     from django.urls import path
@@ -131,19 +129,14 @@ JOBS = """
 """
 
 
+@pytest.fixture
+def old_source(get_source):
+    return get_source("1.4")
+
+
 def create(project):
     project.write("urls.py", URLS)
     project.create(JOBS, SETTINGS)
-
-
-def run(project, source, code):
-    """Run code on a release. On the journal, that release also starts the owner."""
-    project.environment["PYTHONPATH"] = str(source)
-    code = f"from shop.jobs import *; {code}; print(client.__file__)"
-    assert project.manage("shell", "-v0", "-c", code).stdout.startswith(str(source))
-    project.environment["PYTHONPATH"] = str(ROOT)
-    if project.storage == "journal":
-        stop_owner(project.path / "journal")
 
 
 def move(project):
@@ -166,12 +159,12 @@ def get_notes(project):
 
 @pytest.mark.parametrize("storage", ["journal", "postgres"])
 @pytest.mark.parametrize("is_moved", [False, True], ids=["stays", "moves"])
-def test_started_job_finishes_with_what_it_saw(project, previous_source, storage, is_moved):
+def test_started_job_finishes_with_what_it_saw(project, old_source, storage, is_moved):
     create(project)
     others = (
         "links.enqueue('step-links'); links.enqueue('numbered-links'); reuse.enqueue(); large.enqueue(1e16)"
     )
-    run(project, previous_source, f"start_dictionaries(); {others}; drain()")
+    run(project, old_source, f"start_dictionaries(); {others}; drain()")
     if is_moved:
         move(project)
     run(project, ROOT, "client.find('step').fork(replace=True); finish()")
@@ -187,9 +180,9 @@ def test_started_job_finishes_with_what_it_saw(project, previous_source, storage
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-def test_job_that_the_previous_release_only_enqueued_follows_the_current_rules(project, previous_source):
+def test_job_that_was_only_enqueued_follows_the_current_rules(project, old_source):
     create(project)
-    run(project, previous_source, "start_dictionaries(); links.enqueue('step-links')")
+    run(project, old_source, "start_dictionaries(); links.enqueue('step-links')")
     run(project, ROOT, "drain()")
     run(project, ROOT, "client.find('step').fork(replace=True); finish()")
 
@@ -199,24 +192,12 @@ def test_job_that_the_previous_release_only_enqueued_follows_the_current_rules(p
     assert list(notes.values()) == [["bo", "alice", "carmen"]] * 9
 
 
-@pytest.mark.parametrize("storage", ["journal", "postgres"])
-def test_previous_release_ignores_the_stated_rules(project, previous_source):
-    """It can't follow them, so these jobs depend on neither the order nor the prefix."""
-    create(project)
-    names = json.dumps({"c": 1, "b": 2, "a": 3})
-    start = f"[argument.enqueue(label, {names}) for label in ('step', 'numbered')]"
-    run(project, ROOT, f"{start}; drain()")
-    run(project, previous_source, "finish()")
-    assert get_notes(project) == {"step": ["a", "b", "c"], "numbered": ["a", "b", "c"]}
-    assert project.python("print([one.name for one in client.list_jobs()[0].steps()][0])") == "pay-0"
-
-
 @pytest.mark.parametrize("storage", ["journal"])
-def test_continuations_keep_the_order_that_their_series_began_with(project, previous_source):
+def test_continuations_keep_the_order_that_their_series_began_with(project, old_source):
     create(project)
     snoozed = "snoozed_pages.using(unique='snoozed').enqueue('snoozed', SORTED)"
     forked = snoozed.replace("'snoozed'", "'forked'")
-    run(project, previous_source, f"pages.enqueue('waiting', SORTED); {snoozed}; {forked}; drain()")
+    run(project, old_source, f"pages.enqueue('waiting', SORTED); {snoozed}; {forked}; drain()")
     project.write("upgraded", "")
     new = "pages.enqueue('new', SORTED); snoozed_pages.enqueue('new-plain', SORTED)"
     resume = "client.find('forked').fork(); [client.find(key).reschedule(0) for key in ('snoozed', 'forked')]"
@@ -229,10 +210,10 @@ def test_continuations_keep_the_order_that_their_series_began_with(project, prev
 
 
 @pytest.mark.parametrize("storage", ["postgres"])
-def test_prefix_that_a_receiver_sets_is_kept(project, previous_source):
+def test_prefix_that_a_receiver_sets_is_kept(project, old_source):
     create(project)
     start = "links.using(meta={{'prefix': '/{0}'}}).enqueue('step-{0}')".format
-    run(project, previous_source, f"{start('portal')}; drain()")
+    run(project, old_source, f"{start('portal')}; drain()")
     run(project, ROOT, f"{start('tenant')}; finish()")
     expected = {f"step-{name}": [f"/{name}/orders/{page}" for page in "123"] for name in ("portal", "tenant")}
     assert get_notes(project) == expected
