@@ -14,8 +14,8 @@ Jobs in a state that the operation cannot change are omitted, unless the filter 
 continued has the state and ID of its latest continuation.
 
 Unless the filter specifies ``ids``, ``retry()`` and ``unfreeze()`` skip a job whose ancestor's compensations are due
-or have started. With ``STRICT_UNDO``, they also skip one that called a step while handling its error, and its
-descendants. Its result has the ``code`` ``"undone"``, and its ``reason`` names the ancestor or the step.
+or have started. They also skip one that called a step while handling its error, and its descendants. Its
+result has the ``code`` ``"undone"``, and its ``reason`` names the ancestor or the step.
 """
 
 from __future__ import annotations

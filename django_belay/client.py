@@ -26,7 +26,7 @@ from datetime import datetime
 from typing import Any, Literal, Unpack, cast
 
 from django_belay import conf
-from django_belay._api import control, enqueue, messages
+from django_belay._api import control, divergences, enqueue, messages
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.control import (
@@ -69,8 +69,10 @@ __all__ = [
     "Receipt",
     "Replay",
     "StepRecord",
+    "aaccept_divergence",
     "aawait_result",
     "acancel",
+    "accept_divergence",
     "aclear_signal",
     "adismiss",
     "aenqueue_job",
@@ -258,6 +260,15 @@ def unfreeze(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[
     return control.apply(Unfreeze(), job_id, join=join)
 
 
+def accept_divergence(job_id: int | str) -> Controlled | Deferred[Controlled]:
+    """Let a job continue past the divergence that froze it, and record that on the job.
+
+    Read the divergence in the job's last error first. The job freezes again at any other difference. It is left
+    unchanged if something else froze it, or if continuing may repeat a finished call.
+    """
+    return divergences.accept(job_id)
+
+
 def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Stop reporting a failed job as a problem, by adding ``"dismissed": true`` to its last error.
 
@@ -405,4 +416,5 @@ asignal = make_async(signal)
 asignals = make_async(signals)
 astats = make_async(stats)
 asteer = make_async(steer)
+aaccept_divergence = make_async(accept_divergence)
 aunfreeze = make_async(unfreeze)

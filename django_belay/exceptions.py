@@ -301,7 +301,7 @@ class PayloadErased(BelayError, ValueError):
 
 
 class StepReused(BelayError, ValueError):
-    """A job used one name for two different spawns or, with ``BELAY["STRICT_STEPS"]``, for two steps."""
+    """A job used one name for two different spawns."""
 
 
 class StepMismatch(BelayError):
@@ -309,7 +309,7 @@ class StepMismatch(BelayError):
 
 
 class ReplayDiverged(StepMismatch):
-    """A run left its step history while ``BELAY["STRICT_REPLAY"]`` is enabled. The job is not retried."""
+    """A run left its step history in another way. The job is frozen without a retry."""
 
 
 class NotReplayable(BelayError, ValueError):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api import control, results
+from django_belay._api import control, divergences, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.boundary import running
 from django_belay._api.messages import Receipt, send_message
@@ -242,6 +242,10 @@ class JobHandle(Generic[R_co]):
         """Allow the frozen job to run again."""
         return self._control(Unfreeze(), join)
 
+    def accept_divergence(self) -> Controlled | Deferred[Controlled]:
+        """Let the job continue past the divergence that froze it. See ``client.accept_divergence()``."""
+        return self._apply(divergences.accept)
+
     def erase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Erase the finished job's application data. See ``client.erase_payload()``."""
         return self._control(Erase(), join)
@@ -317,6 +321,7 @@ class JobHandle(Generic[R_co]):
     amove = make_async_method(move)
     afreeze = make_async_method(freeze)
     aunfreeze = make_async_method(unfreeze)
+    aaccept_divergence = make_async_method(accept_divergence)
     aerase_payload = make_async_method(erase_payload)
     asignal = make_async_method(signal)
     asend = make_async_method(send)

@@ -282,7 +282,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``encrypted``: Whether to encrypt the stored input with ``ENCRYPTION_KEYS``.
     - ``on_failure``: A job function or kind to enqueue when the job fails permanently. It receives
       ``job_id``, ``kind`` and ``error`` if it has parameters with those names.
-    - ``freeze_on_error``: Overrides ``BELAY["FREEZE_ON_ERROR"]`` for this job.
+    - ``freeze_on_error``: Whether an unexpected error freezes a job that has work to undo. With ``False``, the job
+      fails and its compensations run. Defaults to ``True``.
 
     Raises:
         ConfigurationError: An option is unknown or invalid, or another function already uses the kind.

@@ -105,7 +105,7 @@ class JobOptions:
     isolation: Literal["thread", "process"] | Isolation = "thread"
     encrypted: bool = False
     on_failure: str | None = None
-    freeze_on_error: bool | None = None
+    freeze_on_error: bool = True
 
     @property
     def is_isolated(self) -> bool:

@@ -95,9 +95,9 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
       replayed whatever their values are.
     - ``undo``: A step that undoes each finished call if the job is cancelled or fails for good. It gets the
-      arguments that it names, and the return value as ``result``. With ``"DEFAULTS": "1.5"``, a job that has work to
-      undo is frozen instead of failing, unless it or a child job has made a decision: a cancellation, ``ctx.fail()``,
-      an error in the job's ``give_up_on``, an exceeded budget or an uncaught ``SignalTimeout``.
+      arguments that it names, and the return value as ``result``. A job that has work to undo is frozen instead of
+      failing, unless it or a child job has made a decision: a cancellation, ``ctx.fail()``, an error in the job's
+      ``give_up_on``, an exceeded budget or an uncaught ``SignalTimeout``.
     - ``undo_unfinished``: Also undo a call that failed, was interrupted or was rolled back, instead of
       reporting it. ``result`` is then ``None``.
     - ``no_effect_on``: The exception classes that show that an attempt had no effect, such as a declined card. A
@@ -106,14 +106,13 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
     - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
-    - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
+    - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 3.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts. They neither
       stop the job's retries nor run its compensations.
     - ``wait_in_place``: The longest wait that is spent in the current run instead of suspending the job.
-      Defaults to 0 for a backoff, and to 5 seconds for ``rate``.
+      Defaults to 5 seconds.
 
-    ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options. With ``"DEFAULTS": "1.5"``, a step has
-    three attempts and waits in place for 5 seconds.
+    ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options.
 
     Raises:
         ConfigurationError: An option is unknown or invalid.

@@ -283,5 +283,5 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "isolation": _check_isolation,
     "encrypted": _check_flag,
     "on_failure": _check_kind,
-    "freeze_on_error": lambda label, value: None if value is None else _check_flag(label, value),
+    "freeze_on_error": lambda label, value: value is None or _check_flag(label, value),
 }

@@ -33,6 +33,7 @@ from django_belay.checks._callbacks import (
 )
 from django_belay.checks._tenants import check_tenants
 from django_belay.conf import _default_journal, exception_paths
+from django_belay.conf.removed import list_ignored
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
@@ -53,10 +54,15 @@ _UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'fa
 @checks.register("belay")
 def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Check the settings and the jobs. Read the storage backend only if ``databases`` are given."""
-    config, problems = conf.read(getattr(settings, "BELAY", {}))
+    raw = getattr(settings, "BELAY", {})
+    config, problems = conf.read(raw)
     messages: list[checks.CheckMessage] = [
         checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
         for problem in problems
+    ]
+    messages += [
+        checks.Warning(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
+        for problem in list_ignored(raw)
     ]
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
@@ -108,7 +114,7 @@ def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
 
 @checks.register("belay", deploy=True)
 def check_default_alerts(**_: Any) -> list[checks.CheckMessage]:
-    """Check the alerts that ``DEFAULTS`` turns on, for ``check --deploy``. Development doesn't need them."""
+    """Check the alerts of a project that has not set ``ALERTS``, for ``check --deploy``. Development doesn't need them."""
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if not config.has_default_alerts:
         return []

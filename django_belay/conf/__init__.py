@@ -31,9 +31,9 @@ from django_belay.conf._celery import (
     CelerySettings,
     read_celery,
 )
-from django_belay.conf._defaults import apply_defaults, read_defaults
 from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.conf.exception_paths import import_exception
+from django_belay.conf.removed import REMOVED, reject_removed
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits
 from django_belay.contract.notification import PokePolicy
@@ -147,10 +147,10 @@ class Settings(BaseSettings):
     autodiscover_tasks: bool
     celery: CelerySettings | None
     alerts: AlertSettings | None
-    has_default_alerts: bool  # ALERTS comes from DEFAULTS, so ``alerts`` is None without ADMINS.
+    has_default_alerts: bool  # ALERTS is not set, so ``alerts`` is None without ADMINS.
 
 
-KEYS = ("DEFAULTS", "STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
+KEYS = ("STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
 
 
 @lru_cache(maxsize=1)
@@ -264,8 +264,9 @@ def import_callable(key: str, path: str) -> Any:
 def read(raw: object) -> tuple[Settings, list[Problem]]:
     """Parse a ``BELAY`` value. Return the settings and a list of all problems found."""
     root = Section.root(raw)
+    reject_removed(root)
+    root.values = {key: value for key, value in root.values.items() if key not in REMOVED}
     root.reject_unknown_keys(KEYS)
-    table = read_defaults(root)
     storage = root.section("STORAGE")
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
@@ -274,12 +275,10 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     postgres = _read_options(storage, PostgresOptions) if backend == POSTGRES else PostgresOptions()
     journal = _read_journal(storage) if backend == JOURNAL else None
     is_strict = journal is not None and journal.profile == "strict"
-    if is_strict:
-        # That profile has no steps, frozen jobs, stored logs or alerts.
-        table = dict.fromkeys(("STRICT_REPLAY", "FREEZE_ON_ERROR", "STRICT_UNDO", "JOB_LOGS"), False)
-    has_default_alerts = "ALERTS" in table and "ALERTS" not in root.values
-    root.values = apply_defaults(root.values, table)
+    has_default_alerts = "ALERTS" not in root.values and not is_strict
     defaults: dict[str, Any] = {"node_name": socket.gethostname() or "node"}
+    if is_strict:  # That profile has no steps, stored logs or alerts.
+        defaults |= {"step_defaults": {}, "job_logs": False}
     if celery:
         max_bytes = MAX_MESSAGE_BYTES if backend == POSTGRES else MAX_JOURNAL_MESSAGE_BYTES
         defaults |= {"shutdown_grace_s": SHUTDOWN_GRACE_S, "max_input_bytes": max_bytes}
@@ -296,7 +295,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         partitions={name: one.limits.partition for name, one in queues.items() if one.limits.partition},
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         celery=celery,
-        alerts=None if has_default_alerts and not settings.ADMINS else read_alerts(root),
+        alerts=read_alerts(root, default=has_default_alerts and bool(settings.ADMINS)),
         has_default_alerts=has_default_alerts,
         **root.read(BaseSettings, **defaults),
     )

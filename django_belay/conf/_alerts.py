@@ -35,15 +35,15 @@ class AlertSettings:
     delay_s: float = setting(60.0, Section.seconds, key="DELAY", minimum=0.1)
 
 
-def read_alerts(root: Section) -> AlertSettings | None:
+def read_alerts(root: Section, *, default: bool) -> AlertSettings | None:
     """Return the options of alerts, or ``None`` if they are turned off."""
-    value = root.values.get("ALERTS")
+    value = root.values.get("ALERTS", default)
     if isinstance(value, str) and "." in value:
         root.reject_value(
             "ALERTS", value, 'Use True, or a dictionary such as {"HANDLER": "shop.alerts.post"}.'
         )
         return None
-    if value is None or (isinstance(value, str | bool) and not root.flag("ALERTS", False)):
+    if value is None or (isinstance(value, str | bool) and not root.flag("ALERTS", default)):
         return None
     section = root.subsection("ALERTS", {} if isinstance(value, str | bool) else value)
     section.reject_unknown_keys(get_keys(AlertSettings))

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta, tzinfo
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 from django_belay import parsing
 from django_belay.contract import queue_opts
@@ -80,8 +80,9 @@ def is_exception_class(value: object) -> bool:
 
 
 def _read_step_defaults(root: Section, key: str, default: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of ``@step`` that are set."""
+    """Return the options of ``@step`` that are set. A key that is missing keeps its default, and ``None`` removes it."""
     section = root.section(key)
+    section.values = {**default, **section.values}
     has_wait = section.values.get("wait_in_place") is not None
     options = {
         "max_attempts": section.integer("max_attempts", None),
@@ -197,12 +198,6 @@ class BaseSettings:
     # Waiting for a signal records its payload as a step, so the step size limit applies.
     max_signal_bytes: int = setting(262_144, Section.integer, key="MAX_SIGNAL_BYTES", maximum=MAX_STEP_BYTES)
     max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
-    strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
-    strict_replay: bool | Literal["freeze"] = setting(
-        "freeze", Section.flag_or, key="STRICT_REPLAY", literal="freeze"
-    )
-    freeze_on_error: bool = setting(True, Section.flag, key="FREEZE_ON_ERROR")
-    strict_undo: bool = setting(True, Section.flag, key="STRICT_UNDO")
     job_logs: bool = setting(True, Section.flag, key="JOB_LOGS")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
@@ -214,6 +209,7 @@ class BaseSettings:
     identity_meta: tuple[str, ...] | None = setting(None, _read_meta_keys, key="IDENTITY_META")
     carry_locale: bool = setting(False, Section.flag, key="CARRY_LOCALE")
     autodiscover: str = setting("jobs", Section.text, key="AUTODISCOVER")
+    # Not public: simulated_time() sets it.
     clock_path: str | None = setting(None, Section.text, key="CLOCK")
     node_name: str = setting("node", Section.text, key="NODE_NAME")
     admin_replay: bool = setting(False, Section.flag, key="ADMIN_REPLAY")

@@ -8,6 +8,7 @@ from django_belay.contract.outcome import DIFFERENCE, HANDLER_STEP, NEEDS_REVIEW
 from django_belay.problems.code_versions import find_other_version
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up, is_frozen_by_accident
+from django_belay.records import acceptance
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error
@@ -44,6 +45,8 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
             "Roll back or fix the code, and then unfreeze the job. If it still doesn't match, it is frozen again."
         )
         sentences.append(text)
+    if acceptance.find_refusal(job) is None:
+        sentences.append(_("If the difference is harmless, you can accept this job’s divergence instead."))
     if facts.compensations:
         sentences.append(_("Cancelling it runs its compensations."))
         if get_last_error(job).get(HANDLER_STEP):

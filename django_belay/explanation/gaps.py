@@ -8,7 +8,7 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from django_belay.contract.actions import Retry
-from django_belay.queries.blocked_jobs import is_mismatched
+from django_belay.records import acceptance
 
 from . import causes
 from .advice import Advice, Suggestion
@@ -45,15 +45,11 @@ def _for_job(facts: JobFacts) -> Advice:
     ]
     is_stopped = job.state in Retry.states
     suggestions = []
-    if has_error(job, "ReplayDiverged") and not facts.markers:
-        sentences.append(
-            _(
-                "Resuming it keeps its recorded steps and repeats the lost calls. If it stops again, resume it with "
-                "STRICT_REPLAY off, or do its remaining work yourself."
-            )
-        )
-        again = "unfreeze" if is_mismatched(job) else "retry" if is_stopped else "run_now"
-        suggestions.append(Suggestion(again, job, condition="If the lost calls are safe to repeat"))
+    can_accept = acceptance.find_refusal(job) is None
+    if (can_accept or (is_stopped and has_error(job, "ReplayDiverged"))) and not facts.markers:
+        sentences.append(_("Resuming it keeps its recorded steps and repeats the lost calls."))
+        resume = "accept_divergence" if can_accept else "retry"
+        suggestions.append(Suggestion(resume, job, condition="If the lost calls are safe to repeat"))
     else:
         sentences.append(_("Check its steps, and do its remaining work yourself."))
     if facts.compensations and not is_stopped:

@@ -9,6 +9,7 @@ from django_belay.contract.actions import Cancel, Reschedule, Retry
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.queries.blocked_jobs import is_mismatched
+from django_belay.records import acceptance
 from django_belay.records.cleanup import COMPENSATING, REPLACED, UNDONE
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
@@ -77,6 +78,8 @@ def has_effect(facts: JobFacts, action: str) -> bool:
             if REPLACED in facts.markers or job.kind.startswith(CLEANUP) or facts.is_stopped_by_gap:
                 return False
             return bool(job.has_steps or failed_steps(job) or facts.markers or facts.is_unstarted_fork)
+        case "accept_divergence":
+            return acceptance.find_refusal(job) is None
         case "cancel":
             return job.state in Cancel.states
     return True

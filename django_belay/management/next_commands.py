@@ -22,6 +22,7 @@ from django_belay.explanation.waits import MAX_LISTED
 from django_belay.models import Job
 from django_belay.problems.frozen_jobs import format_command
 from django_belay.queries.blocked_jobs import is_mismatched
+from django_belay.records import acceptance
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.workflows._handle import find_doomed_dependents
 
@@ -33,6 +34,7 @@ _COMMANDS: Final = {
     "dismiss": ("Dismiss the failure.", "belay_jobs dismiss {id}"),
     "run_now": ("Run it now.", "belay_jobs reschedule {id} --at now"),
     "unfreeze": ("Resume it.", "belay_jobs unfreeze {id}"),
+    "accept_divergence": ("Accept its divergence.", "belay_jobs accept_divergence {id}"),
     "cancel": ("Cancel it.", "belay_jobs cancel {id}"),
     "cancel_tree": ("Cancel it and its child jobs.", "belay_jobs cancel {id} --tree"),
 }
@@ -55,6 +57,9 @@ def list_commands(advice: Advice, facts: JobFacts) -> Iterator[NextCommand]:
             continue
         for purpose, arguments in _list_commands(suggestion, facts):
             yield NextCommand(prefix + purpose, f"{PROGRAM} {arguments}")
+        if suggestion.name == "unfreeze" and acceptance.find_refusal(suggestion.job) is None:
+            accept = Suggestion("accept_divergence", suggestion.job, "If the difference is harmless")
+            yield from list_commands(Advice([accept]), facts)
 
 
 def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[str, str]]:

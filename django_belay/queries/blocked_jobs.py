@@ -46,7 +46,7 @@ def is_mismatched(job: Any) -> bool:
 
 
 def is_frozen_by_accident(job: Any) -> bool:
-    """Return whether ``FREEZE_ON_ERROR`` has frozen a model instance or a row."""
+    """Return whether an accident has frozen a model instance or a row."""
     return is_mismatched(job) and has_accident(job)
 
 

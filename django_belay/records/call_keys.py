@@ -63,6 +63,6 @@ def iter_superseded(steps: Iterable[Step], calls: Collection[str], finished: Con
         if record.call in calls:
             keys.pop(record.call, None)  # Keep the calls in the order of their latest records.
             keys[record.call] = record.key_name
-    # A worker of an earlier release can finish a call under its former name, without recording the key again.
+    # An earlier release may have finished a call under its former name, without recording the key again.
     holders = {keys[call]: call for call in sorted(keys, key=finished.__contains__)}
     return (call for call, key in keys.items() if holders[key] != call and call not in finished)

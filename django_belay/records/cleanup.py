@@ -134,7 +134,7 @@ def is_compensating(job: Job) -> bool:
 
 
 def build_cleanup_job(job: Job) -> NewJob:
-    """Return the cleanup job for a cancelled job. Workers of older versions do not know its kind."""
+    """Return the cleanup job for a cancelled job."""
     usd, tokens = job.budget_usd_micros, job.budget_tokens
     row = NewJob(
         kind=CLEANUP + job.kind,

@@ -37,7 +37,7 @@ class HandledError:
         can_force: Whether a forced retry would run the failed work again.
         fork_point: Otherwise, the call to fork from, if one is known.
         reopened: After an accident, the records of the failures that no longer count once the job resumes. It is
-            ``None`` after a decision, and without ``FREEZE_ON_ERROR``.
+            ``None`` after a decision, and for a job that no accident can freeze.
     """
 
     calls: Sequence[str] = ()

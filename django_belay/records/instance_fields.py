@@ -27,7 +27,7 @@ Given: TypeAlias = dict[str, dict[str, Ranges]]
 MAX_FIELD_BYTES: Final = 16_384
 #: Takes the place of a value that is not stored.
 OMITTED: Final = object()
-# Release 1.2 rejects a record with an unknown key, so later parts are stored in "unchanged", under no field's name.
+# Some parts of a record are stored in "unchanged", under no field's name.
 _ADDED: Final = "+"
 _GIVEN: Final = "++"
 _DECODERS: Final[dict[str, Callable[[Any], object]]] = {

@@ -112,14 +112,13 @@ AGAIN = _step("$again:<n>:<record>", "A failure of a call that ran again after a
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
 SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)
-#: Its prefix makes workers of earlier releases hide it, ignore it in a replay and omit it from a fork.
+#: A replay ignores every record with the prefix of ``SHARING``.
 CALL_KEY = _step(
     "$sharing:key:<call>:<n>",
     "The idempotency key that a `@step` call is about to use.",
     _HIDDEN,
     _NOT_FORKED,
 )
-#: The next five have that prefix for the same reason.
 GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
 RAISED = _step(
     "$sharing:raised:<step>", "The job continued after a `ctx.step()` call raised.", _HIDDEN, _NOT_FORKED
@@ -136,6 +135,9 @@ UNFROZEN = _step(
 )
 CHILDREN_RETRIED = _step(
     "$sharing:retried:<n>:<spawn>", "An unfrozen job retried its failed child jobs.", _HIDDEN, _NOT_FORKED
+)
+ACCEPTED = _step(
+    "$sharing:accepted:<digest>", "A divergence that an operator accepted.", _HIDDEN, _NOT_FORKED
 )
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
@@ -156,7 +158,7 @@ _signal(names.CHILDREN_SIGNAL, "Wakes a parent whose child job has finished.")
 _signal(names.STEER_SIGNAL, "The value of `steer()`.")
 _signal(
     outcome.ANY_SIGNAL,
-    "The `await_name` of a wait for several signals. On the journal, also a signal.",
+    "The `await_name` of a wait for several signals. Earlier releases also stored it as a signal on the journal.",
     _HIDDEN,
 )
 WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for.", _HIDDEN)
@@ -171,7 +173,12 @@ AWAITED = _signal("$awaited", "The children that a serial job, or its descendant
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STOPPED = _signal("$stopped", "Wakes the forks that wait for a replaced job or a cleanup job.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
-DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
+DIVERGED = _signal(
+    "$diverged",
+    "The job's warnings, and the divergences that it continued after.",
+    _HIDDEN,
+    kept=Lifetime.JOB,
+)
 GIVEN = _signal("$given", "The hashes of field values that no step has recorded.", _HIDDEN, kept=Lifetime.JOB)
 ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)
 LOG_SIGNAL = _signal("$log", "The tail of the job's log.", _HIDDEN, kept=Lifetime.JOB)
@@ -189,7 +196,7 @@ RETRYING_SCOPE = _scope("$retrying", "A job that parked to retry a step.", kept=
 IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a signal that was sent to it.")
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
-DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
+DIVERGED_SCOPE = _scope("$diverged", "The latest such report of a kind.")
 MISSED_UNDOS_SCOPE = _scope(
     "$missed_undos", "The work that the compensations of an aborted job may have missed."
 )
@@ -261,8 +268,7 @@ _value(
 )
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
 _value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
-#: Earlier releases reject an entry with other fields, but drop one that is neither a problem nor announced. The stages
-#: are therefore stored as the text of an entry with this key, which is missing if such a release was the last to write.
+#: The stages are stored as the text of an entry with this key. Some releases did not write it.
 STAGES_KEY = _value("$stages", "The entry in `$alerts` that says how each problem has got worse.")
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")
 CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")

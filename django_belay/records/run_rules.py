@@ -4,7 +4,7 @@ Every run of a job must see the same values, so its step history states the rule
 that states none gets what releases before 1.5 gave it: the keys in the storage's own order, no script prefix and no inherited schedule.
 
 A run states a rule only if it makes a difference to the job. If the job's first record is the result of a ``@step``
-call, the rules are added to its header. Otherwise they are in the name of a record before it. Earlier releases ignore both.
+call, the rules are added to its header. Otherwise they are in the name of a record before it.
 
 For example, a job on the journal gets ``{"alice": 1, "bo": 2}``. Its first run sees ``bo`` first, as on PostgreSQL, and
 records ``$sharing:rules:jsonb``. If 1.4 started the job, there is no such record, so later runs still see ``alice`` first.

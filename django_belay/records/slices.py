@@ -2,7 +2,7 @@
 
 Usage is added to three rows of ``belay_rate``:
 
-- The contract's window, which other SDKs and older versions read.
+- The contract's window, which other SDKs read.
 - A *slice*, which covers a hundredth of the period for one partition key. It counts in full until a period and
   a margin have passed.
 - A *mirror* of the contract's window. Whatever the window has beyond its mirror was used without slices, for

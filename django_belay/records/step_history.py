@@ -53,8 +53,6 @@ class Header:
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
         effects: What the step did to each argument that it changed or read from.
         instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
-        has_restored: Whether a replay had restored one of those. Release 1.1 restores nothing and would find a
-            mismatch, so ``arguments`` is then stored under a key that it ignores.
         has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
             Releases before 1.4 don't store it.
         observed: For a record that was written after the job observed its outcome: the name of the record that
@@ -74,7 +72,6 @@ class Header:
     hashes: Mapping[str, Mapping[str, str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
     instances: Any = None
-    has_restored: bool = False
     has_read_key: bool | None = None
     observed: tuple[str, int] | None = None
     holds_place: bool = False
@@ -95,7 +92,7 @@ class Header:
         if self.batch:
             fields["with"] = self.batch
         if self.arguments is not None:
-            fields["restored_args" if self.has_restored else "args"] = self.arguments
+            fields["args"] = self.arguments
         if self.hashes:
             fields["hashes"] = self.hashes
         if self.effects:
@@ -168,9 +165,8 @@ def read_header(step: Step) -> Header | None:
         call=fields.get("name", ""),
         position=fields.get("at", ""),
         batch=fields.get("with", 0),
-        arguments=fields.get("args", fields.get("restored_args")),
+        arguments=fields.get("args", fields.get("restored_args")),  # Releases up to 1.5 use both.
         instances=fields.get("new"),
-        has_restored="restored_args" in fields,
         has_read_key=fields.get("keyed"),
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),

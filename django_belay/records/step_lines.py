@@ -13,8 +13,6 @@ have become due without passing the earlier states that an old snapshot keeps.
 A waiter is never updated when its job changes. It counts only while the job still has the ``ready_at`` with which it
 parked. Any other waiter is deleted when it reaches the front, so cancelling a backlog needs no further work.
 Moving a job that has the time in ``IN_LINE`` makes it due, so that it joins again in its new place.
-
-Workers of 1.3 read and write the same signals. They ignore unknown keys, except in a line's state.
 """
 
 from __future__ import annotations
@@ -112,8 +110,8 @@ class LineState:
         front: For each queue, the waiter that the last search would have woken next. If there was none, the first
             job that has joined since.
         queue: The queue that had the last turn.
-        cursors: The last turn of each level and the empty range of each priority. They share a field because
-            1.3 rejects new ones, so use their methods.
+        cursors: The last turn of each level and the empty range of each priority. They share a field, so
+            use their methods.
         watched: The woken jobs that have yet to be seen starting. See ``storage.base.late_jobs``.
     """
 

@@ -76,18 +76,12 @@ def decode_wait_list(payload: JSON) -> Awaiting | None:
     return replace(waits[0], others=waits) if waits else None
 
 
-def wait_record(
-    *, until: datetime | None, newer_than: datetime | None = None, attempt: int | None = None
-) -> dict[str, JSON]:
-    """Return the step value to record before a wait suspends the job for the first time.
-
-    ``attempt`` is the current attempt number. Only released versions read it.
-    """
-    record = {
+def wait_record(*, until: datetime | None, newer_than: datetime | None = None) -> dict[str, JSON]:
+    """Return the step value to record before a wait suspends the job for the first time."""
+    return {
         "until": None if until is None else iso(until),
         "newer_than": None if newer_than is None else iso(newer_than),
     }
-    return record if attempt is None else {**record, "attempt": attempt}
 
 
 def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> datetime | None:

@@ -90,8 +90,8 @@ class DrainReport:
 
     Attributes:
         runs: The attempts, in the order in which they ran.
-        missed_undos: With ``STRICT_UNDO``, the new warnings about work that a job's compensations leave behind,
-            such as that of its child jobs. Each is also issued as a ``RuntimeWarning``.
+        missed_undos: The new warnings about work that a job's compensations leave behind, such as
+            that of its child jobs. Each is also issued as a ``RuntimeWarning``.
     """
 
     runs: tuple[DrainedRun, ...] = ()
@@ -144,9 +144,9 @@ def drain(
             clock is advanced, while the real clock is offset only during this call. Time never skips to
             the deadline of a wait.
         raise_failures: Raise the exception of the first failed attempt, after storing its outcome. That
-            includes an attempt that ``FREEZE_ON_ERROR`` ends by freezing the job.
+            includes an attempt whose error freezes the job.
         interrupt: Resume each job from its step history after every durable call and before every step, as
-            after a crash, with ``STRICT_REPLAY`` enabled. This consumes no attempts, and the report omits it.
+            after a crash. This consumes no attempts, and the report omits it.
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
@@ -221,11 +221,7 @@ class _Drain:
             storage=self._storage,
             clock=self._clock,
             registry=registry,
-            options=replace(
-                options,
-                new_argument_wait=timedelta(0),
-                strict_replay=options.strict_replay or interrupt,
-            ),
+            options=replace(options, new_argument_wait=timedelta(0)),
             hooks=replace(
                 project_hooks(), attempt_failed=self._record_error, can_write=lambda: can_write(storage)
             ),
@@ -254,10 +250,9 @@ class _Drain:
         return DrainReport(runs=tuple(self._runs), missed_undos=missed)
 
     def _list_missed_undos(self) -> list[str]:
-        signals = self._storage.list_signals(MISSED_UNDOS_SCOPE) if self._services.options.strict_undo else []
         return [
             f"Job {signal.name} needs attention. {report.text}"
-            for signal in signals
+            for signal in self._storage.list_signals(MISSED_UNDOS_SCOPE)
             for report in decode_reports(signal.payload)
         ]
 

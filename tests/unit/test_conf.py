@@ -56,14 +56,14 @@ def test_durations_are_seconds_or_timedeltas() -> None:
 def test_strings_from_environment_variables_are_parsed() -> None:
     cron = {"expression": "@daily", "kind": "a"}
     strings = {
-        "PROCESSES": "2\r", "LEASE_TTL": "1m", "IDLE_POLL": " 0.5", "STRICT_STEPS": "False", "ADMIN_REPLAY": "1",
+        "PROCESSES": "2\r", "LEASE_TTL": "1m", "IDLE_POLL": " 0.5", "JOB_LOGS": "False", "ADMIN_REPLAY": "1",
         "NOTIFY": "OFF", "MAX_INPUT_BYTES": "2MB", "RETENTION": {"failed": "30d"}, "BACKOFF": "10, 10, 5m",
         "META": "a.b, c.d", "NODE_NAME": "web-1\n", "STORAGE": {"BACKEND": f"{conf.POSTGRES} ", "OPTIONS": {"prepare": "no"}},
         "QUEUES": {"a": "5", "b": {"limit": "1-8", "rate": "100/m", "partition": "meta:k", "paused": "yes"}},
         "CRONS": {"c": {**cron, "timezone": "utc", "catch_up": "All", "options": {"priority": "-1"}}},
     }  # fmt: skip
     values = {
-        "PROCESSES": 2, "LEASE_TTL": 60, "IDLE_POLL": 0.5, "STRICT_STEPS": False, "ADMIN_REPLAY": True,
+        "PROCESSES": 2, "LEASE_TTL": 60, "IDLE_POLL": 0.5, "JOB_LOGS": False, "ADMIN_REPLAY": True,
         "NOTIFY": "off", "MAX_INPUT_BYTES": 2**21, "RETENTION": {"failed": timedelta(days=30)}, "BACKOFF": [10, 10, 300],
         "META": ["a.b", "c.d"], "NODE_NAME": "web-1", "STORAGE": {"OPTIONS": {"prepare": False}},
         "QUEUES": {

@@ -27,7 +27,7 @@ from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 from django_belay.storage.base import Controlled
 
-from . import repair, replay
+from . import divergences, repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
 from .group_skips import UnfreezeForm
 from .menu import MENU
@@ -439,6 +439,25 @@ _ALL: Final = (
         perform=_apply(actions.Unfreeze),
         log_message=lambda params: gettext("Unfrozen."),
         form=UnfreezeForm,
+    ),
+    Action(
+        name="accept_divergence",
+        resumes=True,
+        label=_("Accept divergence"),
+        permission=actions.Unfreeze.permission,
+        effects=_effects(
+            actions.Unfreeze.states, _("Continues past this divergence. Completed steps are kept.")
+        ),
+        title=ngettext_lazy(
+            "Accept the divergence of %(count)s job", "Accept the divergences of %(count)s jobs", "count"
+        ),
+        success_message=ngettext_lazy(
+            "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
+        ),
+        perform=divergences.accept,
+        log_message=lambda params: gettext("Divergence accepted."),
+        form=divergences.AcceptDivergenceForm,
+        note=_("Accept it only if it is harmless. The job freezes again at any other difference."),
     ),
     Action(
         name="replay",

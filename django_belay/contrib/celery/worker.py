@@ -29,7 +29,6 @@ from django_belay.contrib.celery.process_limits import ProcessLimits
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.engine.contexts.sync_context import JobContext, get_job_run
 from django_belay.engine.logs import log_capture
-from django_belay.engine.replay_rules import get_replay_rules
 from django_belay.exceptions import Snooze
 from django_belay.extensions import WorkerState
 from django_belay.registry import JobOptions
@@ -113,7 +112,7 @@ class Worker:
             else:
                 _set_in_thread(variable, self._variables[variable])
         runner = TaskRunner(
-            task, context, tracer=self._get_tracer(task, context), hostname=_hostname(), monitor=self._monitor
+            task, context, tracer=self._get_tracer(task), hostname=_hostname(), monitor=self._monitor
         )
         try:
             return runner.run(Message.from_json(message), call)
@@ -121,12 +120,10 @@ class Worker:
             self._finished_tasks += 1
             get_job_run(context).run.keeps_process = bool(self._monitor) and self._is_within_process_limits()
 
-    def _get_tracer(self, task: Task, context: JobContext) -> _compat.Tracer:
+    def _get_tracer(self, task: Task) -> _compat.Tracer:
         """Like Celery's worker, build one tracer for each task. A test may replace a task's code at any time."""
         if not self._is_started or task.name not in self._tracers:
-            job_run = get_job_run(context)
-            if get_replay_rules(job_run.services.options, job_run.run.definition.options).freezes_mismatches:
-                hide_mismatches(task)
+            hide_mismatches(task)
             self._tracers[task.name] = _compat.build_tracer(task, _hostname())
         return self._tracers[task.name]
 

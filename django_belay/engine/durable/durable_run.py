@@ -249,7 +249,7 @@ class DurableRun:
             error = None if self._continuation else error
             self.calls.finish(error)
             if error is not None:
-                self._ending = Failure(error, self.calls, self.run, self.services).begin()
+                self._ending = Failure(error, self.calls, self.run).begin()
         elif error is None and self.root.unawaited:
             self.root.unawaited.check()
         return self._continuation is not None

@@ -10,11 +10,11 @@ A replay would raise an error again if the job has made durable calls since. Suc
 If it would be unsafe to run the calls again, as ``later_calls`` decides, the job writes neither and *needs review*. Its
 failure stands, and it makes no new call until it has reached the recorded ones.
 
-With ``STRICT_UNDO``, a job whose handler has called a step writes ``HELD`` instead of ``FORCED``. Its failure then stands,
-so that no crash or earlier release runs the work again. Once a person has unfrozen the job, its next run replays the
-failure. If that ends the job again, the run writes ``FORCED`` and the job continues at once. A handler whose bug has been
-fixed goes on instead. An error without a record can't be replayed, so its ``FORCED`` has the key ``FREEZES``: if the run dies
-before its ack, the next one freezes the job.
+A job whose handler has called a step writes ``HELD`` instead of ``FORCED``. Its failure then stands, so that no crash runs
+the work again. Once a person has unfrozen the job, its next run replays the failure. If that ends the job again, the run
+writes ``FORCED`` and the job continues at once. A handler whose bug has been fixed goes on instead. An error without a
+record can't be replayed, so its ``FORCED`` has the key ``FREEZES``: if the run dies before its ack, the next one freezes
+the job.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from django_belay.engine.endings.decision import Ending, Resumption
 from django_belay.engine.endings.mismatches import find_difference
 from django_belay.engine.endings.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
-from django_belay.engine.services import Services
 from django_belay.exceptions import BelayError, ChildrenFailed
 from django_belay.records import unfreezing
 from django_belay.records.cleanup import HELD
@@ -46,13 +45,12 @@ _MAX_CALLS = 1_000
 class Failure:
     """An exception that has left the job's function, as the run's step history sees it."""
 
-    def __init__(self, error: BaseException, calls: Calls, run: Run, services: Services) -> None:
-        self._error, self._calls, self._run, self._services = error, calls, run, services
+    def __init__(self, error: BaseException, calls: Calls, run: Run) -> None:
+        self._error, self._calls, self._run = error, calls, run
         self._handled, self._options = calls.handled, run.definition.options
 
     def begin(self) -> Ending:
         """Return the run's ending. If the error is not retried, add notes that say why and what to do."""
-        self._handled.check_retry(self._error)
         is_recorded = self._handled.is_recorded(self._error)
         if is_recorded:
             notes = vars(self._error).setdefault("__notes__", [])  # add_note() fails for a frozen dataclass.
@@ -68,7 +66,7 @@ class Failure:
             return None
         interrupted = self._handled.find_interrupted(error)
         if interrupted is not None and self._is_resumable():
-            earlier = Failure(interrupted, self._calls, run, self._services)
+            earlier = Failure(interrupted, self._calls, run)
             if earlier._is_old():
                 return earlier.pass_over(ending)
         failures = self._list_records()
@@ -111,7 +109,7 @@ class Failure:
         if step_field(error) not in ({}, step_field(handled)):
             return False  # A step of the handler has failed, and can run again.
         may_resume = DECLARED in steps.history.steps or self._run.job.parent_id is not None
-        if ending.handler_steps or (may_resume and steps.rules.freezes_accidents):
+        if ending.handler_steps or (may_resume and self._options.freeze_on_error):
             return self._is_decision()  # After an accident, it resumes as a retry would.
         return ending.is_final(self._run.job, self._options)
 
@@ -120,24 +118,21 @@ class Failure:
         job, definition = self._run.job, self._run.definition
         is_child = job.parent_id is not None
         is_replay = self._calls.steps.is_read_only
-        return not is_replay and may_apply(self._services, job.kind, definition, may_be_child=is_child)
+        return not is_replay and may_apply(job.kind, definition, may_be_child=is_child)
 
     def _is_decision(self, child_ids: Container[int] = ()) -> bool:
-        must_be_stated = self._calls.steps.rules.needs_stated_decision
-        return is_decision(self._error, self._options, child_ids, must_be_stated=must_be_stated)
+        return is_decision(self._error, self._options, child_ids)
 
     def _is_resumable(self) -> bool:
         """Return whether the error is an accident after which an unfreeze, of the job or an ancestor, may resume it."""
         if not self._may_freeze() or self._is_decision(self._calls.numbering.spawn_of_child):
-            return False
-        if self._handled.is_decided(self._error):
             return False
         return self._run.job.parent_id is not None or self._is_frozen_by_accident()
 
     def _is_frozen_by_accident(self) -> bool:
         """Return whether an accident would freeze the job itself."""
         records = self._calls.history.steps
-        may_freeze = self._calls.steps.rules.freezes_accidents and DECLARED in records
+        may_freeze = self._options.freeze_on_error and DECLARED in records
         return may_freeze and has_work_to_undo(list(records.values()))
 
     def _needs_review(self) -> bool:
@@ -151,8 +146,6 @@ class Failure:
 
     def _list_handler_steps(self) -> list[str]:
         """Return the calls that a person must know of before the job resumes. See ``Ending``."""
-        if not self._calls.steps.rules.needs_stated_decision:
-            return []
         interrupted = self._handled.find_interrupted(self._error)
         return self._list_handler_calls() if interrupted is None else self._handled.list_calls(interrupted)
 

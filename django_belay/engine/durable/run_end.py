@@ -33,7 +33,7 @@ def record(
 ) -> Ending:
     """Record the end of a job that has raised ``ending.error`` or returned, and complete its ending. This blocks."""
     error = ending.error
-    failure = Failure(error, calls, run, services) if isinstance(error, Exception | Fail) else None
+    failure = Failure(error, calls, run) if isinstance(error, Exception | Fail) else None
     try:
         if failure:
             ending = ending._replace(resumption=failure.pass_over(ending))

@@ -1,4 +1,4 @@
-"""Tell a *decision* from an *accident*, which must not undo a job's work. This is ``FREEZE_ON_ERROR``.
+"""Tell a *decision* from an *accident*, which must not undo a job's work.
 
 Compensations run once a job is failed or cancelled, so it may fail only by a decision: an error for which
 ``is_decision()`` is true, or one that its ``UNDONE`` record says its handler has decided on. ``decide()`` applies this.
@@ -13,16 +13,8 @@ from django_belay.contract import envelope
 from django_belay.contract.error_entry import IN_HANDLER
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import DECISION, NEEDS_REVIEW
-from django_belay.engine.endings.outcomes import (
-    PERMANENT_ERRORS,
-    is_call_failure,
-    is_excluded_by_retry_on,
-    list_leaves,
-    primary_exception,
-)
-from django_belay.engine.replay_rules import get_replay_rules, may_any_job_freeze_accidents
+from django_belay.engine.endings.outcomes import list_leaves, primary_exception
 from django_belay.engine.run import Halt
-from django_belay.engine.services import Services
 from django_belay.exceptions import (
     BudgetExceeded,
     BudgetStop,
@@ -46,9 +38,7 @@ LEASE_EXPIRED = "lease_expired"
 ENGINE_ERROR = "Its worker had an internal error, which is in the worker's log."
 
 
-def is_decision(
-    error: BaseException, options: JobOptions, child_ids: Container[int] = (), *, must_be_stated: bool
-) -> bool:
+def is_decision(error: BaseException, options: JobOptions, child_ids: Container[int] = ()) -> bool:
     """Return whether a job's code or options chose to fail it with this error. In a group, one such error is enough."""
     error = primary_exception(error)
     if isinstance(error, Fail | BudgetStop):
@@ -56,13 +46,7 @@ def is_decision(
     leaves = list_leaves(error)
     if any(isinstance(one, (SignalTimeout, *options.give_up_on)) for one in (error, *leaves)):
         return True
-    if any(map(has_ended_by_decision, iter_failed_children(error, child_ids))):
-        return True
-    if must_be_stated:
-        return False
-    # These are final whatever ``retry_on`` says, so it has decided nothing about them.
-    own = [one for one in leaves if not (isinstance(one, PERMANENT_ERRORS) or is_call_failure(one))]
-    return is_excluded_by_retry_on(error, own, options)
+    return any(map(has_ended_by_decision, iter_failed_children(error, child_ids)))
 
 
 def has_ended_by_decision(child: JobError) -> bool:
@@ -92,7 +76,7 @@ def _has_flag(child: JobError, key: str) -> bool:
     return any(entry.get(key) is True for entry in child.errors[-1:])
 
 
-def may_apply(services: Services, kind: str, definition: JobDefinition | None, *, may_be_child: bool) -> bool:
+def may_apply(kind: str, definition: JobDefinition | None, *, may_be_child: bool) -> bool:
     """Return whether a job or one of its ancestors may be frozen by an accident. This reads nothing."""
     if kind.startswith(CLEANUP):  # It has no compensations.
         return False
@@ -100,9 +84,7 @@ def may_apply(services: Services, kind: str, definition: JobDefinition | None, *
         return True
     if definition.extension:  # Celery has already reported the failure.
         return False
-    if get_replay_rules(services.options, definition.options).freezes_accidents:
-        return True
-    return may_be_child and may_any_job_freeze_accidents(services.options, services.registry)
+    return definition.options.freeze_on_error or may_be_child
 
 
 def list_child_ids(records: Records) -> set[int]:

@@ -31,7 +31,6 @@ from django_belay.engine.endings.accidents import Records, may_apply
 from django_belay.engine.endings.decision import Ending, Rules, decide
 from django_belay.engine.endings.on_failure import build_follow_ups, find_job
 from django_belay.engine.endings.outcomes import build_error_entry
-from django_belay.engine.replay_rules import get_replay_rules
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -70,14 +69,10 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
     """Gather what ``decide()`` needs, and return its ack, or ``None`` if the lease is lost. This may block."""
     job, definition, settings = claim.job, claim.definition, services.options
     options = definition.options if definition else JobOptions()
-    needs_stated_decision = get_replay_rules(settings, options).needs_stated_decision
-    is_final = ending.is_final(job, options, needs_stated_decision=needs_stated_decision)
-    finds_accidents = is_final and may_apply(
-        services, job.kind, definition, may_be_child=job.parent_id is not None
-    )
+    is_child = job.parent_id is not None
+    finds_accidents = ending.is_final(job, options) and may_apply(job.kind, definition, may_be_child=is_child)
     if finds_accidents:
         ending = ending._replace(records=_read_records(services, job, options, ending.records))
-    replay_rules = get_replay_rules(settings, options if definition else _read_options(ending.records or {}))
     rules = Rules(
         options=options,
         now=services.clock.now(),
@@ -85,8 +80,9 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
         max_attempts=options.max_attempts or settings.max_attempts,
         skips_backoffs=services.skips_backoffs,
         finds_accidents=finds_accidents,
-        freezes_accidents=replay_rules.freezes_accidents,
-        needs_stated_decision=needs_stated_decision,
+        freezes_accidents=options.freeze_on_error
+        if definition
+        else _read_freeze_on_error(ending.records or {}),
     )
     outcome = decide(ending, job, rules)
     return None if outcome is None else build_ack(claim, outcome, services)
@@ -107,11 +103,10 @@ def _read_records(services: Services, job: Job, options: JobOptions, known: Reco
         return None
 
 
-def _read_options(records: Records) -> JobOptions:
-    """Return the options that a job's history states, for a process that doesn't know its kind."""
+def _read_freeze_on_error(records: Records) -> bool:
+    """Return the option as a job's history states it, for a process that doesn't know its kind."""
     value = envelope.decode_or_opaque(records[DECLARED].value) if DECLARED in records else None
-    override = value.get(FREEZES_KEY) if isinstance(value, dict) else None
-    return JobOptions(freeze_on_error=None if override is None else bool(override))
+    return not isinstance(value, dict) or bool(value.get(FREEZES_KEY, True))
 
 
 def build_release(run: Run, services: Services) -> Ack:
@@ -143,7 +138,7 @@ def build_start_failure(services: Services, job: Job, error: BaseException, *, n
 def rescue_expired_lease(services: Services, job_id: int, kind: str, *, now: datetime) -> Ack | None:
     """Return what to store instead of failing a job whose lease has expired, if anything. This may block."""
     definition = services.registry.find(kind)
-    if not may_apply(services, kind, definition, may_be_child=True):
+    if not may_apply(kind, definition, may_be_child=True):
         return None
     job = services.storage.get_job(job_id)
     outcome = reclaim_outcome(attempt=job.attempt, max_attempts=job.max_attempts, now=now, ready_at=now)
@@ -158,7 +153,7 @@ def build_fallback_ack(services: Services, ack: Ack, error: Exception) -> Ack:
     """Return an ack that fails or freezes a job whose outcome the storage rejected, such as an oversized result.
 
     If the outcome was already a failure, omit its ``on_failure`` job, which may have caused the rejection.
-    An error that must not fail the job snoozes it. The journal owner of an earlier release rejects those acks.
+    An error that must not fail the job snoozes it.
     """
     if type(ack.outcome) is Frozen or (type(ack.outcome) is Retried and ack.outcome.adds_attempt):
         cause = (

@@ -43,10 +43,20 @@ from django_belay.contract.outcome import (
     Snoozed,
 )
 from django_belay.engine.endings import accidents, outcomes
-from django_belay.engine.endings.mismatches import classify_mismatch, find_difference
+from django_belay.engine.endings.mismatches import classify_mismatch, find_difference, find_mismatch
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import Decline, Halt
-from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Shutdown, SignalTimeout, Snooze
+from django_belay.exceptions import (
+    BudgetStop,
+    Cancel,
+    Fail,
+    LeaseLost,
+    Park,
+    ReplayDiverged,
+    Shutdown,
+    SignalTimeout,
+    Snooze,
+)
 from django_belay.records import handled_error, unfreezing
 from django_belay.records.cleanup import COMPENSATING, UNDONE
 from django_belay.records.compensations import has_work_to_undo
@@ -72,8 +82,8 @@ class Ending(NamedTuple):
         is_engine_error: Whether ``failure`` is an error inside the engine. Any other ``failure`` is final.
         retry_at: An extension's choice, which overrides the job's options.
         is_recorded: Whether the job has made durable calls since the error, so that a retry would raise it again.
-        handler_steps: With ``STRICT_UNDO``, the calls that the job made while handling the error. They may have
-            undone its work, so no error that follows them is retried, even one that middleware raises instead.
+        handler_steps: The calls that the job made while handling the error. They may have undone its work, so no
+            error that follows them is retried, even one that middleware raises instead.
         resumption: How the job continues, if it is frozen although a retry could not help.
         is_retry_free: Whether a ``RetryAfter`` snoozes the job instead of consuming the attempt.
         has_advanced: Whether a step has finished since the last failure, which restarts the count of zero delays.
@@ -102,7 +112,7 @@ class Ending(NamedTuple):
     def is_free(self) -> bool:
         return self.is_retry_free and self.error is not None and outcomes.is_only_retry_after(self.error)
 
-    def is_final(self, job: Job, options: JobOptions, *, needs_stated_decision: bool = False) -> bool:
+    def is_final(self, job: Job, options: JobOptions) -> bool:
         """Return whether the job fails, unless it is frozen or has new attempts after an unfreeze."""
         if self.error is None:
             return not self.is_engine_error or job.attempt >= job.max_attempts
@@ -113,8 +123,9 @@ class Ending(NamedTuple):
             return self.retry_at == "never"
         if self.handler_steps or (self.is_recorded and error is self.error):
             return True
+        # A wait's timeout is recorded, so it can only recur.
         has_timed_out = any(isinstance(one, SignalTimeout) for one in outcomes.list_leaves(error))
-        return (needs_stated_decision and has_timed_out) or outcomes.is_final(error, job, options)
+        return has_timed_out or outcomes.is_final(error, job, options)
 
 
 class Rules(NamedTuple):
@@ -126,7 +137,6 @@ class Rules(NamedTuple):
         skips_backoffs: Whether a zero delay is retried at once, however often it is repeated.
         finds_accidents: Whether to tell accidents from decisions, because the job or an ancestor may be frozen.
         freezes_accidents: Whether the job itself may be.
-        needs_stated_decision: See ``ReplayRules``. A ``SignalTimeout``, which can only recur, is then final too.
     """
 
     options: JobOptions
@@ -136,7 +146,6 @@ class Rules(NamedTuple):
     skips_backoffs: bool = False
     finds_accidents: bool = False
     freezes_accidents: bool = False
-    needs_stated_decision: bool = False
 
 
 def decide(ending: Ending, job: Job, rules: Rules) -> Outcome | None:
@@ -148,6 +157,10 @@ def decide(ending: Ending, job: Job, rules: Rules) -> Outcome | None:
         return Retried(ready_at=rules.now + outcomes.backoff_delay(rules.backoff, job), error=entry)
     outcome = _classify(outcomes.primary_exception(ending.error), ending, job, rules)
     if isinstance(outcome, Retried | Failed) and (difference := find_difference(ending.error)):
+        if isinstance(
+            cause := find_mismatch(ending.error), ReplayDiverged
+        ):  # Middleware may have wrapped it.
+            outcome = Failed(error=outcomes.build_error_entry(cause, job, now=rules.now))
         return classify_mismatch(outcome, difference, job)
     return _fail(outcome.error, ending, job, rules) if isinstance(outcome, Failed) else outcome
 
@@ -173,7 +186,7 @@ def _classify(error: BaseException, ending: Ending, job: Job, rules: Rules) -> O
     entry = outcomes.build_error_entry(error, job, now=now)
     if outcomes.is_expected(error):
         entry["expected"] = True
-    if ending.is_final(job, rules.options, needs_stated_decision=rules.needs_stated_decision):
+    if ending.is_final(job, rules.options):
         return Failed(error=entry)
     if isinstance(ending.retry_at, datetime):
         return Retried(ready_at=ending.retry_at, error=entry)
@@ -213,9 +226,7 @@ def _fail(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Fai
     if undone:
         is_decided = not handled_error.is_accident(undone)
     else:
-        is_decided = error is not None and accidents.is_decision(
-            error, rules.options, child_ids, must_be_stated=rules.needs_stated_decision
-        )
+        is_decided = error is not None and accidents.is_decision(error, rules.options, child_ids)
     if is_decided:
         if ending.handler_steps:  # They may have refunded, so a group action must skip its child jobs.
             entry = {**entry, HANDLER_STEP: accidents.join_handler_steps(ending.handler_steps)}
@@ -230,7 +241,7 @@ def _fail(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Fai
         *ending.handler_steps,
         *(() if error is None else accidents.list_handler_steps(error, child_ids)),
     ]
-    if undone and rules.needs_stated_decision:  # The run that wrote it may have died before its ack.
+    if undone:  # The run that wrote it may have died before its ack.
         handler_steps += handled_error.HandledError.read(undone, ()).calls
     if handler_steps:
         entry = {**entry, HANDLER_STEP: accidents.join_handler_steps(handler_steps)}

@@ -1,7 +1,7 @@
 """Freeze a job that would otherwise fail because its code doesn't match its step history.
 
-With ``STRICT_REPLAY = "freeze"``, the code that finds a mismatch marks its exception with the *difference*. That
-text names calls but no job or data, so it is the same for all the jobs that one change has broken.
+The code that finds a mismatch marks its exception with the *difference*. That text names calls but no job or data, so it
+is the same for all the jobs that one change has broken.
 
 A ``StepMismatch`` is retried as often as any error, because another worker may have the right code. But each retry
 raises ``max_attempts``, or a crash after the rollback could take the job's last attempt. With ``max_attempts=3``,
@@ -22,13 +22,18 @@ def note_difference(error: BaseException, difference: str) -> None:
 
 
 def find_difference(error: BaseException) -> str | None:
-    """Return the difference of an exception, or of one that it wraps, as that of a middleware may."""
+    mismatch = find_mismatch(error)
+    return None if mismatch is None else str(vars(mismatch)[_DIFFERENCE])
+
+
+def find_mismatch(error: BaseException) -> BaseException | None:
+    """Return the exception that has a difference: this one, or one that it wraps, as that of a middleware may."""
     pending, seen = [error], set()
     for one in pending:
         if id(one) not in seen:
             seen.add(id(one))
             if _DIFFERENCE in vars(one):
-                return str(vars(one)[_DIFFERENCE])
+                return one
             pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
             pending += [other for other in (one.__cause__, one.__context__) if other is not None]
     return None

@@ -56,6 +56,7 @@ from django_belay.inputs import encode_result
 from django_belay.records.compensations import get_recorded, get_step_name
 from django_belay.records.replacement import find_original_id
 from django_belay.records.reserved import (
+    ACCEPTED,
     ATTEMPT_STEP,
     CLEANUP,
     CLEAR,
@@ -207,6 +208,10 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps, storage: Storage) -> 
     history = steps.history
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = _list_unread(job, history, result.blocked, storage)
+    if any(
+        name.startswith(ACCEPTED) for name in history.steps
+    ):  # These would describe that divergence again.
+        result.unread, result.repeated = [], []
     result.divergences = list(steps.divergences.found)
     result.difference = steps.divergences.difference or result.difference
     # @step calls check their own order, and can overlap even in a synchronous job. A step that has raised is recorded

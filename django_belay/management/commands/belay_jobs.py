@@ -12,7 +12,7 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 from django.utils import translation
 
 from django_belay import bulk, client, conf, failures
-from django_belay._api import control
+from django_belay._api import control, divergences
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import prepare_fork
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry, Unfreeze
@@ -38,6 +38,7 @@ from django_belay.management.output import PrintingCommand
 from django_belay.parsing import clean, parse_ids, parse_money
 from django_belay.queries.retrying import step_errors
 from django_belay.queries.search import filter_terms, parse_terms
+from django_belay.records import acceptance
 from django_belay.records.messages import has_continued
 from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_STEP_REASON
 from django_belay.registry import registry
@@ -111,6 +112,14 @@ class Command(PrintingCommand):
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_dry_run(fork_parser)
         output.add_format(fork_parser, jsonl=False)
+        accept_parser = actions.add_parser(
+            "accept_divergence",
+            help="Show the divergence that froze a job, and let the job continue past it.",
+        )
+        accept_parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
+        accept_parser.add_argument(
+            "--no-input", "--noinput", action="store_true", help="Don't ask for confirmation."
+        )
         for name, action in SUBCOMMANDS.items():
             subparser = actions.add_parser(name, help=action.summary)
             subparser.add_argument(
@@ -193,6 +202,27 @@ class Command(PrintingCommand):
         text = f"Forked job {options['id']} as job {fork.id}."
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 
+    def _accept_divergence(self, options: dict[str, Any]) -> None:
+        job = control.get_latest(options["id"])
+        refusal = acceptance.find_refusal(job)
+        if refusal:
+            raise CommandError(
+                f"Job {job.id} was not changed, because {refusal}. For other ways, use: belay_jobs show {job.id}"
+            )
+        difference = acceptance.find_divergence(job) or ""
+        self.stdout.write(output.printable(f"Job {job.id} ({job.kind}) diverged. {difference}"))
+        self._warn_about_undone(Unfreeze(), [job.id])
+        old_calls = _find_old_calls(Unfreeze(), {"ids": [job.id]}, [job.id], ())
+        with translation.override("en"):
+            if text := describe_old_calls(old_calls, Style()):
+                arguments.warn(self.stderr, text)
+        if not options["no_input"]:
+            _confirm("Type 'yes' to let the job continue past this divergence: ")
+        result = divergences.accept(job.id, seen=acceptance.name_record(difference))
+        if isinstance(result, Controlled) and not result.done:
+            raise CommandError(f"Job {job.id} was not changed, because {result.reason}.")
+        self.stdout.write(f"Accepted the divergence of job {job.id}.")
+
     def _change(self, options: dict[str, Any]) -> None:
         filters = _get_filters(self.stderr, options)
         if options["ids"] and any(filters):
@@ -265,6 +295,15 @@ class Command(PrintingCommand):
                 f"Dependent workflow jobs stay cancelled. To run them, use: belay_jobs retry {' '.join(ids)}"
             )
             arguments.warn(self.stderr, text)
+
+
+def _confirm(question: str) -> None:
+    try:
+        answer = input(question)
+    except EOFError:
+        raise CommandError("Nothing was changed. To continue without a question, use --no-input.") from None
+    if clean(answer).lower() != "yes":
+        raise CommandError("Nothing was changed.")
 
 
 def _add_parameters(parser: CommandParser, action: type[Action]) -> None:

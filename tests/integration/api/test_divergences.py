@@ -1,24 +1,22 @@
-"""A run that leaves its step history fails or is reported, and other runs are not."""
+"""A run that leaves its step history is frozen until an operator accepts that, and other runs are not."""
 
 import asyncio
 import inspect
 import itertools
 from contextlib import suppress
 from datetime import timedelta
-from io import StringIO
 from tempfile import NamedTemporaryFile
 
 import pytest
 from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
-from django.core.management import call_command
 from django.db import transaction
 from django.db.models import Value
 from django.db.models.functions import Concat
 from django.db.models.signals import post_save
 
 from django_belay import client, patched, step
-from django_belay.exceptions import InvalidInput, LeaseLost, StepMismatch
+from django_belay.exceptions import InvalidInput, LeaseLost, ReplayDiverged, StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import (
@@ -33,21 +31,27 @@ from tests.integration.api.programs import (
     reported,
     start,
 )
-from tests.project_kind import ADMIN, User
+from tests.project_kind import User
 
 clock = programs.clock
+
+
+@step(name="do", max_attempts=1)
+def do_in_second_run(what):
+    fail_once(what)
+    done.append(what)
 
 
 def guard(ctx):
     if not Group.objects.exists():
         do("paid")
         Group.objects.create(name="paid")
-        do("shipped", flaky=True)
+        do_in_second_run("shipped")
 
 
 def guard_before_the_first_step(ctx):
     if Group.objects.get_or_create(name="busy")[1]:
-        do("paid", flaky=True)
+        do_in_second_run("paid")
 
 
 def guard_before_a_wait(ctx):
@@ -57,7 +61,7 @@ def guard_before_a_wait(ctx):
 
 
 def guard_in_a_step(ctx):
-    step(guard)(ctx)
+    step(max_attempts=1)(guard)(ctx)
 
 
 def skipped_spawn(ctx):
@@ -80,7 +84,26 @@ def changed_enqueue(ctx):
 
 def changed_enqueue_before_a_failure(ctx):
     later.enqueue(ctx.attempt)
-    do("paid", flaky=True)
+    do_in_second_run("paid")
+
+
+def changed_enqueue_before_a_step(ctx):
+    later.enqueue(min(len(done), 1))
+    do("paid")
+    ctx.wait_signal("go")
+
+
+def added_enqueue(ctx):
+    if done:
+        later.enqueue("new")
+    do("paid")
+    later.enqueue("old")
+    ctx.wait_signal("go")
+
+
+def changed_email(ctx):
+    step(name="send")(lambda email: done.append("sent"))(EmailMessage(f"{len(done)} items"))
+    ctx.wait_signal("go")
 
 
 def changed_signal(ctx):
@@ -124,57 +147,77 @@ async def async_guard(ctx):
         await ctx.sleep("pause", 5)
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
+def diverge(function):
+    """Run a job until it has frozen, and return its handle."""
+    handle = deploy(function).enqueue()
+    with pytest.raises(ReplayDiverged):  # noqa: PT012 - either drain can raise it
+        drain()
+        finish(handle)
+    assert handle.refresh().state == "paused"
+    return handle
+
+
 @pytest.mark.parametrize(
-    ("function", "text", "work"),
+    ("function", "texts", "work"),
     [
-        (guard, "returned without reaching 'do#1'", ["paid"]),
-        (guard_before_the_first_step, "returned without reaching 'do#1'", []),
-        (guard_before_a_wait, "returned without reaching '$await:go:1'", []),
-        (guard_in_a_step, "returned without reaching 'guard#1/do#1'", ["paid"]),
-        (async_guard, "returned without reaching 'ado#", ["paid", "paid"]),
-        (guard_with_a_heartbeat, "returned without reaching 'ado#", ["paid", "paid"]),
-        (repeated_insert, "created a row of auth.Group", []),
-        (skipped_spawn, "returned without reaching 'all'", ["child"]),
-        (changed_spawn, "other inputs to spawn 'all'", [0]),
-        (other_child, "'programs.later#1'", ["child", "other"]),
-        (changed_enqueue, "enqueue of programs.later", [0, 1]),
-        (changed_enqueue_before_a_failure, "enqueue of programs.later", [1, "paid", 2]),
-        (changed_signal, "signal() for 'count'", ["paid"]),
-        (waits_again, "started to wait without reaching 'do#1'", ["paid"]),
-        (reused_name, "name 'same' twice", ["a"]),
-        (wait_in_a_transaction, "rolls back the finished step 'create#1'", ["paid", "paid"]),
+        (guard, ["returned without reaching 'do#1'"], ["paid"]),
+        (guard_before_the_first_step, ["returned without reaching 'do#1'"], []),
+        (guard_before_a_wait, ["returned without reaching '$await:go:1'"], []),
+        (guard_in_a_step, ["returned without reaching 'guard#1/do#1'"], ["paid"]),
+        (async_guard, ["returned without reaching 'ado#"], ["paid", "paid"]),
+        (guard_with_a_heartbeat, ["returned without reaching 'ado#"], ["paid", "paid"]),
+        (repeated_insert, ["created a row of auth.Group"], []),
+        (skipped_spawn, ["returned without reaching 'all'"], ["child"]),
+        (changed_spawn, ["other inputs to spawn 'all'"], [0]),
+        (
+            other_child,
+            ["a call of programs.other", "to wait without reaching", "returned without reaching"],
+            ["child", "other"],
+        ),
+        (
+            added_enqueue,
+            ["enqueue of programs.later that its earlier runs did not make"],
+            ["paid", "new", "old"],
+        ),
+        (waits_again, ["started to wait without reaching 'do#1'"], ["paid"]),
+        (reused_name, ["name 'same' twice"], ["a"]),
+        (changed_email, ["different data in 'email'"], ["sent"]),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_divergence_keeps_the_outcome_unless_replay_is_strict(function, text, work, is_strict):
-    with override_belay(STRICT_REPLAY=is_strict):
-        state = finish(handle := start(function))
-    if is_strict:
-        assert (state, reported()) == ("failed", "")
+def test_divergence_freezes_the_job_until_it_is_accepted(function, texts, work):
+    handle = diverge(function)
+    for text in texts:
         assert text in last_error(handle)
-    else:
-        assert (state, done) == ("awaiting" if function is waits_again else "succeeded", work)
-        assert text in reported()
+        assert handle.accept_divergence().done
+        with suppress(ReplayDiverged):
+            finish(handle)
+    state = "awaiting" if function is waits_again else "succeeded"
+    assert (handle.refresh().state, sorted(done), reported()) == (state, sorted(work), "")
 
 
-@pytest.mark.django_db(transaction=True)
-def test_divergence_is_shown_in_every_place(admin_client, caplog):
-    def main(ctx):
-        changed_spawn(ctx)
-        ctx.sleep("pause", 5)
-
-    finish(handle := start(main))
-    text, output = "other inputs to spawn", StringIO()
-    assert caplog.text.count(text) == 1
-    assert text in reported()
-    assert text in admin_client.get(f"{ADMIN}belay/job/{handle.id}/change/").content.decode()
-    done.clear()  # The current code and data match again.
-    with pytest.raises(SystemExit):
-        call_command("belay_replay", handle.id, stdout=output)
-    assert text in output.getvalue()
-    call_command("belay_signal", "clear", "$diverged", "programs.main", stdout=output)
-    assert not reported()
+@pytest.mark.parametrize(
+    ("function", "text"),
+    [
+        (changed_enqueue, "enqueue of programs.later where an earlier run made a different call"),
+        (
+            changed_enqueue_before_a_step,
+            "enqueue of programs.later where an earlier run made a different call",
+        ),
+        (
+            changed_enqueue_before_a_failure,
+            "enqueue of programs.later where an earlier run made a different call",
+        ),
+        (changed_signal, "signal() for 'count' where an earlier run made a different call"),
+        (wait_in_a_transaction, "rolls back the finished step 'create#1'"),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_divergence_that_would_repeat_a_finished_call_cannot_be_accepted(function, text):
+    handle = diverge(function)
+    assert text in last_error(handle)
+    result = handle.accept_divergence()
+    assert (result.reason, handle.refresh().state) == ("continuing may repeat a finished call", "paused")
 
 
 def test_replay_predicts_a_repeated_enqueue():
@@ -186,7 +229,6 @@ def test_replay_predicts_a_repeated_enqueue():
 
 
 @pytest.mark.parametrize("sleeps", [1, 3])
-@override_belay(STRICT_REPLAY=True)
 def test_polling_and_unread_named_steps_are_not_divergences(clock, sleeps):
     began = clock.now()
 
@@ -232,8 +274,12 @@ def test_last_save_of_a_polling_loop(by_receiver, request):
         request.addfinalizer(lambda: post_save.disconnect(saved, Group))
     handle = start(main)
     statuses.append("delivered")
-    assert finish(handle) == "succeeded"
-    assert (done, bool(reported())) == ((statuses, False) if by_receiver else (statuses[:1], True))
+    if by_receiver:
+        assert (finish(handle), done) == ("succeeded", statuses)
+    else:
+        with pytest.raises(ReplayDiverged):
+            finish(handle)
+        assert (handle.refresh().state, done) == ("paused", statuses[:1])
 
 
 def test_two_spawns_cannot_share_a_name():
@@ -258,7 +304,7 @@ DEPLOYMENTS = {
 
 
 @pytest.mark.parametrize("change", DEPLOYMENTS)
-@override_belay(STRICT_REPLAY=True, META=[f"{__name__}.capture"], ENCRYPTION_KEYS=[b"k" * 32])
+@override_belay(META=[f"{__name__}.capture"], ENCRYPTION_KEYS=[b"k" * 32])
 def test_deployment_does_not_change_the_identity_of_a_call(change):
     def main(ctx):
         for name in ("first", "go"):
@@ -279,7 +325,7 @@ def test_deployment_does_not_change_the_identity_of_a_call(change):
 
 @pytest.mark.needs_owner
 @pytest.mark.parametrize("change", DEPLOYMENTS)
-@override_belay(STRICT_REPLAY=True, ENCRYPTION_KEYS=[b"k" * 32])
+@override_belay(ENCRYPTION_KEYS=[b"k" * 32])
 def test_unrecorded_enqueue_is_found_after_a_deployment(change, clock):
     def main(ctx):
         do("paid")
@@ -353,15 +399,6 @@ def test_deadline_from_the_recorded_time_expires(clock, ready_after, result):
     assert handle.result(timeout=0) == result
 
 
-def test_email_with_another_subject_is_only_a_divergence():
-    def main(ctx):
-        step(name="send")(lambda email: done.append("sent"))(EmailMessage(f"{len(done)} items"))
-        ctx.wait_signal("go")
-
-    assert (finish(start(main)), done) == ("succeeded", ["sent"])
-    assert "different data in 'email'" in reported()
-
-
 @pytest.mark.parametrize(
     ("name", "args"), [("step", ["a", list]), ("sleep", ["a", 5]), ("on_abort", [do, "a"])]
 )
@@ -373,7 +410,6 @@ def test_context_method_that_is_never_awaited_fails_the_job(name, args):
     assert f"ctx.{name}() was called but never awaited" in last_error(start(main))
 
 
-@override_belay(STRICT_REPLAY=True)
 def test_salts_temporary_names_and_rejected_spawns_are_not_divergences():
     def main(ctx):
         for name in "ab":

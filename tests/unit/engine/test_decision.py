@@ -17,6 +17,7 @@ from django_belay.exceptions import (
     Fail,
     JobFailed,
     LeaseLost,
+    ReplayDiverged,
     RetryAfter,
     SignalTimeout,
     Snooze,
@@ -33,8 +34,8 @@ PAID = {f"{COMPENSATION}refund()#1": {}}
 EXPIRED = {"error": "lease_expired"}
 
 
-def mismatch():
-    error = StepMismatch()
+def mismatch(error_class=StepMismatch):
+    error = error_class()
     note_difference(error, "It called another step.")
     return error
 
@@ -77,7 +78,6 @@ CHILD = {"job": {"parent_id": 7}, "records": {}}
 RECORDED = Ending(OSError(), is_recorded=True)
 GROUP = ExceptionGroup("tasks", [OSError(), KeyError()])
 RECORDED_GROUP = Ending(GROUP, is_recorded=True)
-STRICT = {"rules": {"needs_stated_decision": True}}
 HANDLED = RECORDED._replace(handler_steps=["refund#3"])
 ENGINE_ERROR = Ending(failure={"error": "the engine failed"}, is_engine_error=True)
 
@@ -92,12 +92,12 @@ TABLE = {
     "extension fails": row("Failed", Ending(OSError(), retry_at="never"), rules={"finds_accidents": False}),
     "mismatch": row("Retried", mismatch()),
     "mismatch, wrapped": row("Frozen", wrapped(mismatch()), attempt=3),
+    "divergence, wrapped": row("Frozen", wrapped(mismatch(ReplayDiverged))),
     "fail": row("Failed", Fail("no")),
     "budget": row("Failed", BudgetStop("spent")),
     "give_up_on": row("Failed", OSError(), give_up_on=(OSError,)),
-    "retry_on": row("Failed", NameError(), retry_on=(OSError,)),
-    "signal timeout": row("Retried", SignalTimeout()),
-    "last signal timeout": row("Failed", SignalTimeout(), attempt=3),
+    "retry_on": row("Frozen accident", NameError(), retry_on=(OSError,)),
+    "signal timeout": row("Failed", SignalTimeout()),
     "handler has decided": row("Failed", RECORDED, records={**PAID, UNDONE: {"calls": []}}),
     "child has decided": row("Failed", child_failure(decision=True)),
     "decision of a child": row("Failed decision", Fail("no"), **CHILD),
@@ -123,14 +123,10 @@ TABLE = {
     "resumed": row("Retried", OSError(), **RESUMED),
     "resumed, expired lease": row("Retried", Ending(failure=EXPIRED), **RESUMED),
     "resumed, recorded error": row("Frozen accident", RECORDED, **RESUMED),
-    "strict, retry_on": row("Frozen accident", NameError(), retry_on=(OSError,), **STRICT),
-    "strict, signal timeout": row("Failed", SignalTimeout(), **STRICT),
-    "strict, handler": row("Frozen accident handler_step", HANDLED, **STRICT),
-    "strict, handler, replaced": row(
-        "Frozen accident handler_step", HANDLED.with_error(KeyError()), **STRICT
-    ),
-    "strict, handler, give_up_on": row("Failed handler_step", HANDLED, give_up_on=(OSError,), **STRICT),
-    "strict, child's handler": row("Frozen accident handler_step", child_failure(handler_step="a"), **STRICT),
+    "handler": row("Frozen accident handler_step", HANDLED),
+    "handler, replaced": row("Frozen accident handler_step", HANDLED.with_error(KeyError())),
+    "handler, give_up_on": row("Failed handler_step", HANDLED, give_up_on=(OSError,)),
+    "child's handler": row("Frozen accident handler_step", child_failure(handler_step="a")),
     "resumed, attempts spent": row("Frozen accident", OSError(), job={"errors": [{}, {}]}, **RESUMED),
 }
 

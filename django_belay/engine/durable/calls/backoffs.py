@@ -8,7 +8,7 @@ its run stores two signals, which a later run replaces or deletes:
 
 A job that ``RetryAfter`` snoozes, without consuming an attempt, stores them too.
 
-Neither signal affects how the job runs. ``queries/retrying.py`` ignores those that a crash or an older worker leaves.
+Neither signal affects how the job runs. ``queries/retrying.py`` ignores those that a crash leaves.
 """
 
 from __future__ import annotations

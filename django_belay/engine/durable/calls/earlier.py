@@ -33,7 +33,7 @@ def note_settled(calls: Calls, job: Job) -> dict[str, str]:
 
     A ``ctx.step()`` or a call in a thread pool leaves no record until then, so a later run may make it again.
     """
-    if not calls.steps.rules.withholds_keys or calls.pool_calls:
+    if calls.pool_calls:
         return {}
     named = (name for name in list(calls.numbering.named) if name not in calls.sequence.parents)
     return {"settled": _identify_failure(job)} if all(name in calls.history.steps for name in named) else {}

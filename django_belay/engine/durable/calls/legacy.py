@@ -18,9 +18,6 @@ from django_belay.engine.options import MetaSource
 from django_belay.records.reserved import AWAIT, LOCALE_KEY
 from django_belay.records.step_history import read_value, without_until
 
-#: The fields without which a worker that only knows version 1 cannot read a ``ctx.now()`` record. It matches these in order.
-REQUIRED_FIELDS: dict[str, JSON] = {"location": []}
-
 
 def may_own_unlinked_records(sequence: CallSequence) -> bool:
     """Return whether a sequence is inside ``ctx.step()`` calls only, which predate links."""

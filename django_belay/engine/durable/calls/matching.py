@@ -21,6 +21,7 @@ from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.suspension import BranchBlocked
 from django_belay.engine.durable.tasks import get_path
+from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
@@ -82,7 +83,7 @@ class Calls:
         self.root = root
         self._stop: BaseException | None = None
         self.refused: set[str] = set()
-        self.handled = HandledErrors(steps)
+        self.handled = HandledErrors()
         self.deferred = DeferredRecords(run, steps, root, self.handled.failures)
         self.begun = 0
         self.repeats: path_checks.Repeats | None = None
@@ -148,23 +149,23 @@ class Calls:
             self.root.unawaited.check("ctx.withdraw_undo")
 
     def diverge(self, problem: str, cure: str) -> None:
-        """Report a divergence or, with ``STRICT_REPLAY``, stop the run by raising. This does not block."""
+        """Stop the run by raising ``ReplayDiverged``. See ``Divergences`` for the exceptions. This does not block."""
         if cure == path_checks.CURE and GAP in self.history.steps:
             cure = path_checks.AFTER_RESTORE
         try:
-            self.steps.divergences.add(problem, cure)
+            self.steps.diverge(problem, cure)
         except ReplayDiverged as error:
             self.replace_stop(error)
             raise
 
     def mismatch(self, error: Exception, difference: str) -> Exception:
-        """Return an error that shows that the code doesn't match the history. If that freezes jobs, stop the run."""
+        """Return an error that shows that the code doesn't match the history, and stop a worker's run with it."""
         if GAP in self.history.steps:
             error.args = (
                 f"Job {self._run.job.id} left its step history. {difference} {path_checks.AFTER_RESTORE}",
             )
-        self.steps.divergences.mark(error, difference)
-        if self.steps.rules.freezes_mismatches:
+        note_difference(error, difference)
+        if not self.steps.is_read_only:
             self.request_stop(error)
         return error
 

@@ -12,7 +12,9 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import ACCIDENT, DIFFERENCE
 from django_belay.engine.durable.history.earlier_calls import Kind
 from django_belay.engine.durable.suspension import in_branch
+from django_belay.engine.endings.mismatches import note_difference
 from django_belay.exceptions import RetryAfter, Snooze
+from django_belay.records.acceptance import REPLACED_CALL, WAITED_IN_TRANSACTION
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
 from django_belay.records.step_history import without_until
@@ -41,14 +43,26 @@ def is_concurrent(calls: Calls) -> bool:
     return bool(calls.root.live_tasks) or calls.sequence.is_task or in_branch.get()
 
 
-def check_new_call(calls: Calls, call: str) -> None:
-    """Report a call that has no record, although an earlier run got past this point."""
+def check_new_call(calls: Calls, call: str, skipped_at: int | None = None) -> None:
+    """Report a call that has no record, although an earlier run got past this point.
+
+    Args:
+        skipped_at: The position in the history of the next recorded call that this one may replace.
+    """
     if is_concurrent(calls):
         return
     parents = calls.sequence.parents
     later = calls.steps.earlier_calls.find_unreached(parents[-1] if parents else None)
-    if later:
+    if later is None:
+        return
+    if skipped_at is not None and skipped_at < calls.history.get_position(later):
+        report_replaced(calls, call)
+    else:
         calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)
+
+
+def report_replaced(calls: Calls, call: str) -> None:
+    calls.diverge(f"It made {call} {REPLACED_CALL}", CURE)
 
 
 def check_park(calls: Calls) -> None:
@@ -77,8 +91,7 @@ def check_return(calls: Calls, job: Job) -> None:
 
 def check_abandoned(calls: Calls, step: str = "") -> None:
     """Warn if a job or one of its steps has returned without repeating an unanswered call, as after a rename."""
-    rules = calls.steps.rules
-    if (rules.withholds_keys or (rules.freezes_mismatches and not step)) and calls.steps.history.loaded:
+    if calls.steps.history.loaded:
         for call in calls.keys.list_abandoned(step):
             calls.steps.divergences.warn(
                 f"An earlier run started step {call!r}, which never finished and was not called again.",
@@ -101,7 +114,7 @@ def check_error(calls: Calls, error: Exception, give_up_on: tuple[type[BaseExcep
             f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached. "
             "Either its code or the data that it reads outside steps has changed."
         )
-        calls.steps.divergences.mark(error, difference)
+        note_difference(error, difference)
 
 
 def _check_patches(calls: Calls) -> None:
@@ -152,7 +165,7 @@ def check_transaction(calls: Calls) -> None:
     step = calls.steps.find_uncommitted()
     if step and not isinstance(calls.stop, RetryInNewRun):
         calls.diverge(
-            f"It waited inside atomic(), which rolls back the finished step {step!r} and makes it run again.",
+            f"{WAITED_IN_TRANSACTION}, which rolls back the finished step {step!r} and makes it run again.",
             "End the block before the wait, or move the transaction into the step.",
         )
 

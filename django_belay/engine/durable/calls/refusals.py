@@ -21,7 +21,6 @@ from django_belay.engine.durable.calls import earlier, path_checks
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.history.earlier_calls import EarlierCall, Kind, get_head, is_ahead
 from django_belay.engine.durable.tasks import find_sequence, is_caller
-from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.exceptions import Interrupt, StepMismatch
 from django_belay.records import unfreezing
@@ -48,7 +47,7 @@ class Refusals:
 
     def __init__(self, run: Run, calls: Calls) -> None:
         self._run, self._calls, steps = run, calls, calls.steps
-        self._history, self._earlier, self._rules = steps.history, steps.earlier_calls, steps.rules
+        self._history, self._earlier = steps.history, steps.earlier_calls
 
     def _is_exempt(self) -> bool:
         """Cleanup leaves the job's path on purpose, and another framework's task need not follow one."""
@@ -73,7 +72,7 @@ class Refusals:
         # A ctx.step() that has failed runs in every replay.
         if not is_named and unfreezing.has_needed_review(self._run.job):
             self._check_reviewed(action, sequence)
-        if not self._rules.checks_guards or self._is_exempt():
+        if self._is_exempt():
             return
         for guard in self._earlier.ahead(Kind.GUARD):
             if guard.order < self._history.forced_at:  # The job need not return to the guards in its handler.
@@ -103,24 +102,19 @@ class Refusals:
     def _find_guarded(self, guard: EarlierCall, sequence: CallSequence, runner: object) -> str | None:
         """Return a child job or a signal wait that the caller has not reached, and that follows a marker.
 
-        Once the run has read a later record, the guard may just have been removed, and a step added further on. Only
-        ``FREEZE_ON_ERROR`` prefers to freeze that job, and only for a child job.
+        Once the run has read a later record, the guard may just have been removed, and a step added further on. Only a
+        child job counts then.
         """
-        order, skipped = guard.order, list(self._earlier.iter_skipped(guard))
         for outer in earlier.iter_held_up(sequence, runner):
             for child in earlier.iter_children(self._calls, outer):
-                if child.order > order and (
-                    self._rules.withholds_keys or child.order <= order + len(skipped)
-                ):
+                if child.order > guard.order:
                     return child.name
         if guard.parents != sequence.parents or not earlier.is_alone(self._calls):
             return None
-        return path_checks.find_signal_wait(skipped)
+        return path_checks.find_signal_wait(self._earlier.iter_skipped(guard))
 
     def _find_settled(self, guard: EarlierCall, sequence: CallSequence, runner: object) -> str | None:
         """Like ``_find_guarded()``, for a ``ctx.step()`` or a call in a thread pool, whose order is not checked."""
-        if not self._rules.withholds_keys:
-            return None
         while sequence.submitted_at is not None and sequence.outer:
             sequence = sequence.outer
             runner = sequence.owner
@@ -132,7 +126,7 @@ class Refusals:
 
     def find_unanswered(self, sequence: CallSequence, runner: object) -> str | None:
         """Return an earlier run's unanswered call that had a key, and that a new call in ``runner`` may replace."""
-        if not self._rules.withholds_keys or self._is_exempt():
+        if self._is_exempt():
             return None
         passed = self._calls.keys.find_passed(sequence)
         if passed:
@@ -188,8 +182,7 @@ class Refusals:
         self.stop(StepMismatch(f"Job {self._run.job.id} {problem} {advice}"), f"It {problem}", steps)
 
     def stop(self, error: StepMismatch, difference: str, steps: tuple[str, ...]) -> NoReturn:
-        """Stop the run with a mismatch that freezes the job, whatever ``STRICT_REPLAY`` is."""
-        note_difference(error, difference)
+        """Stop the run with a mismatch that the job's code can't catch."""
         self._calls.refused.update(["", *steps])
         self._calls.request_stop(self._calls.mismatch(error, difference))
         raise Refused(difference)

@@ -171,14 +171,16 @@ class SideEffects:
     def check_new(self, description: str, *, in_transaction: bool) -> None:
         """Report an enqueue, signal or message without a record, if an earlier run did something else here."""
         calls, path = self._calls, find_sequence(self._calls.sequence).path
-        if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
-            path_checks.check_new_call(calls, description)
         for index, (recorded_path, sends) in list(self._unmatched.items()):
             if recorded_path != path:
                 continue
             self._unmatched.pop(index, None)
             if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):
                 self._replaced[index] = description, sends
+        if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
+            skipped = [self._names[index] for index, (_, sends) in list(self._replaced.items()) if sends]
+            positions = map(calls.history.get_position, skipped)
+            path_checks.check_new_call(calls, description, min(positions, default=None))
 
     def begin(
         self, call: str, *, is_send: bool = False, saved: str | None = None, kind: str | None = None
@@ -237,9 +239,7 @@ class SideEffects:
             is_replayed = calls.history.is_replayed or not calls.root.live_tasks
             if sends and is_replayed and self._is_past(min(sends)):
                 self._replaced.pop(index, None)
-                calls.diverge(
-                    f"It made {description} where an earlier run made a different call.", path_checks.CURE
-                )
+                path_checks.report_replaced(calls, description)
 
     def record_latest(self) -> None:
         """Record the latest call without waiting for another durable call. This blocks."""

@@ -14,6 +14,7 @@ from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.children.child_waits import ChildrenWait
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
+from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.enqueueing.rows import Spawnable
 from django_belay.exceptions import ChildrenFailed, ConfigurationError, PayloadTooLarge, StepMismatch
 from django_belay.inputs import return_codec
@@ -51,7 +52,7 @@ class ChildCall:
             self._name = self._take_name()
         spawn = SPAWN + calls.numbering.qualify(self._name)
         forced.warn_if_skipped(calls.history, job_run.job, spawn)
-        calls.handled.note_call(spawn, calls.sequence)
+        calls.handled.note_call(spawn)
 
     def _take_name(self) -> str:
         calls, job = self._job_run.calls, self._job
@@ -125,7 +126,7 @@ class ChildCall:
         except JsonError as error:
             invalid, kind = error.as_invalid_input("result"), self._job.definition.kind
             # Unchanged code can get this error and handle it, so it freezes the job only if it escapes.
-            self._job_run.steps.divergences.mark(
+            note_difference(
                 invalid, f"The result of its call of {kind} does not match the return annotation."
             )
             raise invalid from error.__cause__

@@ -64,7 +64,7 @@ class ChildJobs:
             if input_list and self._is_new(name):
                 self._job_run.refusals.check_job(f"a spawn of {kind}")
             self._calls.numbering.link(step_name)
-            self._calls.handled.note_call(step_name, self._calls.sequence, is_named=True)
+            self._calls.handled.note_call(step_name)
             identities = self._identify(job, input_list)
             if originals and not self._run.is_first:  # Releases before 1.5 made no copies.
                 identities += self._identify(job, originals)

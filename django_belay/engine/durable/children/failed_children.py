@@ -27,7 +27,8 @@ from django_belay.storage.base.continuations import get_latest
 def note_unfreeze(job_run: DurableRun) -> None:
     """If the job has just been unfrozen, record that in its history and in those of its ancestors. This blocks."""
     job, steps = job_run.run.job, job_run.steps
-    if unfreezing.has_accident(job) or (steps.rules.freezes_accidents and unfreezing.has_mismatch(job)):
+    freezes = job_run.run.definition.options.freeze_on_error
+    if unfreezing.has_accident(job) or (freezes and unfreezing.has_mismatch(job)):
         record = unfreezing.name_record(job)
         if not steps.find(record):
             steps.retry(partial(_note_in_ancestors, job_run))

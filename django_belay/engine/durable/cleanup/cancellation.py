@@ -267,7 +267,7 @@ class Cleanup:
 
     def check_complete(self) -> None:
         """Report a cleanup job that may have missed some of the cancelled job's handlers."""
-        report = self._steps.divergences.add
+        report = self._steps.diverge
         if self._past.stops_at:
             report(
                 f"It was cancelled in the code after {self._past.stops_at!r}, so its cleanup had to stop before that "

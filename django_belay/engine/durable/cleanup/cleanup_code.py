@@ -1,6 +1,6 @@
 """Recognize ``finally`` blocks and other cleanup code from the source.
 
-Released programs rely on two things that no run shows: a job that is killed in a ``try`` block gets a cleanup job,
+Two guarantees depend on what no run shows: a job that is killed in a ``try`` block gets a cleanup job,
 and a cancellation does not interrupt a ``finally`` block.
 
 A function has cleanup code if it catches ``Cancel`` by name, or may make a durable call while it unwinds. So
@@ -53,25 +53,6 @@ def is_unwinding(frame: FrameType, package: str) -> bool:
     if not is_project(frame.f_globals.get("__name__", ""), package):
         return False
     return _is_executing(frame, _list_cleanup(frame.f_code))
-
-
-def is_in_finally(frame: FrameType) -> bool:
-    """Return whether a frame is in code that runs whether or not there was an exception."""
-    code = frame.f_code
-    if code.co_name in EXIT_METHODS:
-        return True
-    if not code.co_exceptiontable:  # It has no try statement.
-        return False
-    return _is_executing(frame, [one for block in _find_try_blocks(code) for one in block.finalbody])
-
-
-def is_in_except(frame: FrameType) -> bool:
-    """Return whether a frame is in an ``except`` block outside a library."""
-    code = frame.f_code
-    if not (code.co_exceptiontable and is_project(frame.f_globals.get("__name__", ""), "")):
-        return False
-    handlers = [handler for block in _find_try_blocks(code) for handler in block.handlers]
-    return _is_executing(frame, [one for handler in handlers for one in handler.body])
 
 
 def _is_executing(frame: FrameType, statements: Iterable[ast.stmt]) -> bool:

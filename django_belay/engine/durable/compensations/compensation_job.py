@@ -84,6 +84,6 @@ def _take_over(job_run: DurableRun) -> tuple[list[Step], dict[str, Step]]:
         raise Snooze(now + timedelta(seconds=job_run.services.options.sweep_interval_s))
     declarations = take_compensations(storage, job.id, now)
     steps = storage.get_steps(job.id)
-    if declarations and job_run.steps.rules.reports_child_work:
+    if declarations:
         report_child_work(storage, job, steps, abort, now)
     return declarations, get_recorded(steps)

@@ -142,6 +142,6 @@ def write(job_run: DurableRun, name: str, value: Mapping[str, JSON], parents: tu
     try:
         if not steps.find(DECLARED):
             freezes = job_run.run.definition.options.freeze_on_error
-            steps.record(DECLARED, None if freezes is None else {FREEZES_KEY: freezes})
+            steps.record(DECLARED, None if freezes else {FREEZES_KEY: False})
     finally:  # An exceeded budget stops the job at its next record, but the work may already be done.
         steps.record(name, Header(parents=parents).wrap(value))

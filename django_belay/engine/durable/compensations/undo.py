@@ -70,7 +70,6 @@ def declare(
             value: dict[str, Any] = {
                 "module": undo.__module__,
                 "step": name,
-                # Without "input", a worker of an earlier release raises an error instead of ignoring "unfinished".
                 "arguments": compensations.encrypt(job_run, input, data),
                 "undoes": definition.name,
                 "unfinished": _get_policy(definition).value,

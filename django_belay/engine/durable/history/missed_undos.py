@@ -8,12 +8,13 @@ from datetime import datetime
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import job_scope
-from django_belay.engine.durable.history.divergences import log_reports, read_reports
+from django_belay.engine.durable.history.divergences import log_reports
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.missed_undos import CHILD_WORK, describe_missed_undos
 from django_belay.records.reports import MAX_REPORTS, Report, decode_reports, encode_reports
 from django_belay.records.reserved import DIVERGED, MISSED_UNDOS_SCOPE
 from django_belay.storage.base import NewStep, Storage
+from django_belay.storage.base.reports import read_reports
 
 
 def report_child_work(

@@ -18,11 +18,11 @@ from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.earlier_calls import EarlierCalls
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.outage import retry_during_outage
-from django_belay.engine.replay_rules import get_replay_rules
 from django_belay.engine.run import CancelStage, Decline, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import Cancel, JobNotFound, LeaseLost, Snooze, StepReused
+from django_belay.exceptions import Cancel, JobNotFound, LeaseLost, Snooze
+from django_belay.records import acceptance
 from django_belay.records.cleanup import REPLACED
 from django_belay.records.reserved import RULES
 from django_belay.records.step_history import (
@@ -54,10 +54,7 @@ class StepRecords:
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
         self._services = services
-        self.rules = get_replay_rules(
-            services.options, run.definition.options, is_read_only=self.is_read_only
-        )
-        self.divergences = Divergences(run, services, self.rules, is_read_only=self.is_read_only)
+        self.divergences = Divergences(run, services, is_read_only=self.is_read_only)
         self._history: History | None = None
         self._earlier_calls: EarlierCalls | None = None
         self._load_lock = threading.Lock()
@@ -161,21 +158,20 @@ class StepRecords:
         """Call a storage operation that is safe to repeat, and retry it during an outage."""
         return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
+    def diverge(self, problem: str, cure: str, *, is_fixable: bool = True) -> None:
+        """Report a divergence, unless an operator has accepted it. See ``Divergences.add()``."""
+        if acceptance.name_record(problem) not in self.history.steps:
+            self.divergences.add(problem, cure, is_fixable=is_fixable)
+
     def track_name(self, name: str) -> None:
-        """Track a step name. If the run has used it before, report that or, with ``STRICT_STEPS``, raise."""
+        """Track a step name. Using one twice in a run is a divergence."""
         marker = object()
         # setdefault() is atomic, so reuse by concurrent steps is detected too.
-        if self._used.setdefault(name, marker) is marker:
-            return
-        if self._services.options.strict_steps:
-            raise StepReused(
-                f"Job {self._run.job.id} used the step name {name!r} twice in one run, so the second step "
-                "would return the first step's result. Give each step a unique name."
+        if self._used.setdefault(name, marker) is not marker:
+            self.diverge(
+                f"It used the step name {name!r} twice in one run, and got the first step's result.",
+                "Give each step a unique name.",
             )
-        self.divergences.add(
-            f"It used the step name {name!r} twice in one run, and got the first step's result.",
-            "Give each step a unique name.",
-        )
 
     def is_tracked(self, name: str) -> bool:
         return name in self._used

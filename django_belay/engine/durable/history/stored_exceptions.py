@@ -132,7 +132,7 @@ class _Encoder:
             ),
         }
         responses = original.get("responses", {}) | _encode_responses(state)
-        if responses:  # Earlier releases ignore this key, but would misread a new tag among the attributes.
+        if responses:
             data["responses"] = responses
         self.size += len(json.dumps(data))
         for name in data["attributes"]:

@@ -2,7 +2,7 @@
 
 Django formats ``message % params`` each time that a message is read. Either may be more than plain data, such as a
 lazy plural or a model instance, so the resulting text is stored too. REST framework keeps its codes on a subclass of
-``str``. Both are stored as extra attributes, which earlier releases restore and never read.
+``str``. Both are stored as extra attributes.
 """
 
 from __future__ import annotations

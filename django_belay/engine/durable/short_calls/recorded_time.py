@@ -64,7 +64,6 @@ def _identify(sites: list[CallSite]) -> dict[str, JSON]:
     return {
         "v": _VERSION,
         "calls": [[site.name, site.number, site.totals.get(site.name, 0)] for site in sites],
-        **legacy.REQUIRED_FIELDS,
     }
 
 

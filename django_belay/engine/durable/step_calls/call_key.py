@@ -89,28 +89,21 @@ class CallKey:
                 keys.call_off_loop(self.store, self._job_run.services.hooks)
 
     def _check_lost(self) -> None:
-        """Report a call that has moved and lost its key. If mismatches freeze jobs, withhold the new key."""
-        calls = self._calls
-        former = calls.keys.find_lost(self.record)
+        """Withhold the new key of a call that has moved and lost its own."""
+        former = self._calls.keys.find_lost(self.record)
         if former is None:
             return
         problem = (
             f"Step {self._name!r} has the arguments that {former!r} had in an earlier run, but not its "
             f"idempotency key, because {former!r} has since used that key with other arguments."
         )
-        guard = "Guard a new call of the same step with patched()."
-        rules = calls.steps.rules
-        if rules.freezes_mismatches or rules.withholds_keys:
-            self.is_lost = True
-            error = StepMismatch(
-                f"{problem} Check with the service which of the two calls had its effect, and make up for a "
-                f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
-                f"cancel it, which runs its compensations. {guard}"
-            )
-            if rules.withholds_keys:
-                self._job_run.refusals.stop(error, problem, self._header.parents)
-            raise calls.request_stop(calls.mismatch(error, problem))
-        calls.steps.divergences.warn(problem, f"Check whether each had its effect once. {guard}")
+        self.is_lost = True
+        error = StepMismatch(
+            f"{problem} Check with the service which of the two calls had its effect, and make up for a "
+            f"missing one. To run {self._name!r} with a new key, fork the job. To end the job instead, "
+            "cancel it, which runs its compensations. Guard a new call of the same step with patched()."
+        )
+        self._job_run.refusals.stop(error, problem, self._header.parents)
 
     def refuse_if_withheld(self, action: str) -> None:
         """Freeze the job if the call may not get a key. ``action`` says what needed one."""
@@ -134,7 +127,7 @@ class CallKey:
         return refusals.find_unanswered(self._outer, runner) or refusals.find_child(self._outer, runner)
 
     def _may_replace_call(self) -> bool:
-        return bool(self._calls.history.loaded) and self._calls.steps.rules.withholds_keys
+        return bool(self._calls.history.loaded)
 
     def must_store(self) -> bool:
         is_running = self._run.is_active and not self.has_returned

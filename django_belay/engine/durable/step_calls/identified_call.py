@@ -64,7 +64,6 @@ class IdentifiedCall:
             header.hashes,
             header.effects,
             header.instances,
-            header.has_restored,
             header.has_read_key,
         )
 

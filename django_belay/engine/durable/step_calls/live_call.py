@@ -244,7 +244,6 @@ class LiveCall:
         self._attempt_started_s = self._run.elapsed_s
         if call.instances:
             call.header.instances = call.instances.start()
-            call.header.has_restored = call.instances.has_restored
 
     def _has_started_before(self) -> bool:
         call = self._call
@@ -353,7 +352,6 @@ class LiveCall:
             return None
         if not self._policy.allows_retry(error, job, call.outer, self._nested_errors):
             return None
-        self._calls.handled.check_retry(error)
         if self._calls.handled.is_recorded(error):
             return None
         if call.definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.

@@ -15,7 +15,7 @@ def create_sequence(job_run: DurableRun, name: str) -> CallSequence:
     calls = job_run.calls
     check_step_name(name)
     outer, name = calls.sequence, calls.numbering.qualify(name)
-    calls.handled.note_call(name, outer, is_named=True)
+    calls.handled.note_call(name)
     calls.note_reached(name)
     sequence = CallSequence(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
     return calls.numbering.named.setdefault(name, sequence)

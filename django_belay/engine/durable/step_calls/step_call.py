@@ -109,7 +109,7 @@ def _announce(call: IdentifiedCall, history: History, limit: StepLimit | None) -
             calls.keys.note_call(name, outer, call.key.digest)
         forced.warn_if_skipped(history, calls.cleanup.job, name)
     if sys.exception():
-        calls.handled.note_call(name, calls.sequence)
+        calls.handled.note_call(name)
     if call.definition.undo:
         undo.note_call(job_run, call.definition, call.derive_outer_header(), call.values)
     while calls.steps.find(f"{RETRY}{name}:{call.next_attempt}"):
@@ -175,7 +175,7 @@ def _start(call: IdentifiedCall) -> bool:
 def _delays_for_tasks(call: IdentifiedCall) -> Iterator[float]:
     """Yield delays until everything recorded at the position of this call, or its new task, has started."""
     calls = call.calls
-    if calls.steps.rules.checks_gaps and not calls.cleanup.is_requested:
+    if not calls.cleanup.is_requested:
         yield from _delays_for_gap(call)
     position = call.header.position
     sequence = call.outer

@@ -1,0 +1,41 @@
+"""The record with which an operator lets one job continue past a divergence.
+
+A divergence is identified by its difference, without the numbers of calls, as the groups of frozen jobs are. A worker
+reads the record only in ``StepRecords.diverge()``, so it has no effect on any other check of a run.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django_belay.contract.outcome import DIFFERENCE, hash_difference
+from django_belay.records.reserved import ACCEPTED
+from django_belay.records.unfreezing import has_mismatch, has_needed_review
+
+#: The start and the end of the two differences after which a job would repeat a finished call.
+WAITED_IN_TRANSACTION: Final = "It waited inside atomic()"
+REPLACED_CALL: Final = "where an earlier run made a different call."
+
+_ERROR_TYPE: Final = "django_belay.exceptions.ReplayDiverged"
+
+
+def name_record(difference: str) -> str:
+    return ACCEPTED + hash_difference(difference)
+
+
+def find_divergence(job: Any) -> str | None:
+    """Return the difference of the divergence that has frozen a row or a model instance, if one has."""
+    is_frozen = job.state == "paused" and has_mismatch(job) and job.errors[-1].get("type") == _ERROR_TYPE
+    return str(job.errors[-1][DIFFERENCE]) if is_frozen else None
+
+
+def find_refusal(job: Any) -> str | None:
+    """Return why an operator can't accept a job's divergence, or ``None`` if they can."""
+    difference = find_divergence(job)
+    if difference is None:
+        return "it is not frozen by a divergence"
+    if has_needed_review(job):
+        return "the calls that followed one of its errors may have undone its work"
+    if difference.startswith(WAITED_IN_TRANSACTION) or difference.endswith(REPLACED_CALL):
+        return "continuing may repeat a finished call"
+    return None
