@@ -386,7 +386,7 @@ def _answer(
     cleaned = form_data.clean(form, matches[0].initial, data or {}) if form else {}
     control.check_payload(answer := _new_answer(approved, by, comment, cleaned))
     value = envelope.encode({**envelope.decode(requests[call].value), "value": answer})
-    # Released versions park on only one of several concurrent requests, and a running job may choose any.
+    # A job that an earlier release parked awaits only one of its concurrent requests. A running job gets them all.
     names = dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests)
     write, storage = Answer(job_id, call, value), storage_for_client().storage
     if storage.capabilities.transactional_enqueue:

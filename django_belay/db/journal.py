@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -44,7 +44,6 @@ from django_belay.exceptions import ConfigurationError, StorageError, Unavailabl
 from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.rollups import JournalRollups
-from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.frames import TooMuch
 from django_belay.storage.journal.store.ids import first_id_at
 from django_belay.storage.journal.store.store import JournalOperations
@@ -279,9 +278,8 @@ def adopt_database(*, discard_jobs: bool) -> dict[str, int]:
         counts["cancelled"] = tie.adopt(storage, discard_jobs=discard_jobs)
     # One that was restored has the same identity, and the delivery has frozen the jobs that are newer.
     action = Cancel(reason="the database was restored") if discard_jobs else Unfreeze()
-    with suppress(UnknownOperation):  # An owner of an earlier release has frozen nothing.
-        while count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now()):
-            counts["cancelled" if discard_jobs else "unfrozen"] += count
+    while count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now()):
+        counts["cancelled" if discard_jobs else "unfrozen"] += count
     return counts
 
 

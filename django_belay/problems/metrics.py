@@ -68,7 +68,7 @@ class Worker:
         return free if type(free := self.stats.get("free")) is int else sum(self.limits.values())
 
     def may_know(self, kind: str) -> bool:
-        """Return whether the worker has a function for a kind, or is too old to say."""
+        """Return whether the worker has a function for a kind, or its heartbeat lists no kinds."""
         kinds = self.stats.get("kinds")
         return not isinstance(kinds, list) or hash_kind(kind.removeprefix(CLEANUP)) in kinds
 
@@ -206,8 +206,7 @@ def read_queues(workers: Sequence[Worker], counts: Sequence[QueueStats], now: da
     for worker in workers:
         if worker.status == "working":
             for name, limit in worker.limits.items():
-                is_known = "running_by_queue" in worker.stats  # Earlier releases don't report it.
-                room = worker.running.get(name, 0) + worker.unused if is_known else limit
+                room = worker.running.get(name, 0) + worker.unused
                 slots[name] = slots.get(name, 0) + min(limit, room)
     return [
         QueueMetrics(

@@ -530,7 +530,7 @@ def _journal(stats: dict[str, Any]) -> Iterator[Problem]:
     if _is_low_on_space(stats):
         text = _("The journal will reject writes after another %(size)s. Free up disk space.")
         yield Problem("disk-space", "error", text % {"size": filesizeformat(stats["room_bytes"])})
-    for option, usage in stats.get("budgets", {}).items():  # An older owner doesn't report budgets.
+    for option, usage in stats["budgets"].items():
         if usage["used"] >= HIGH_BUDGET_SHARE * usage["limit"]:
             text = _(
                 "The journal uses %(used)s of the %(limit)s that %(option)s allows, and rejects new jobs at "

@@ -41,8 +41,6 @@ def count_unknown_kinds(workers: Sequence[Worker], shared: Collection[str], now:
     jobs = stored_jobs().order_by().alias(**columns).exclude(state="running")
     jobs = jobs.filter(indexed_state__in=sorted(INCOMPLETE))
     pairs = storage_for_client().storage.list_queue_kinds()
-    if pairs is None:  # The journal's owner runs an earlier release.
-        pairs = list(jobs.values_list("queue", "kind").distinct())
     unknown = {
         (queue, kind)
         for queue, kind in pairs

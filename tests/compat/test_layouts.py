@@ -1,4 +1,4 @@
-"""Encoded values keep their meaning when their classes change."""
+"""Stored values keep their meaning when their classes change."""
 
 import json
 from dataclasses import dataclass, field, is_dataclass
@@ -9,7 +9,7 @@ import pytest
 from django_belay.storage.journal.rpc.codec import DecodeError, build_codec
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.layouts import ENCODED_FIELDS, get_layout
-from tests.compat import rpc_samples, samples
+from tests.compat import samples
 from tests.compat.scenario import SINCE_OUTBOX
 
 
@@ -18,7 +18,6 @@ def test_released_values_are_read_and_written_unchanged(release):
     for text, (kind, meaning) in json.loads((release / "samples.json").read_text()).items():
         value = samples.decode(kind, json.loads(text))
         assert samples.without_new_fields(samples.describe_value(value), meaning) == meaning
-        # The release reads this during a rolling upgrade.
         assert json.dumps(samples.encode(kind, value)) == text
         # Responses are stored without validation, so check them against their current types.
         codec = build_codec(type(value), where="test")
@@ -34,9 +33,8 @@ def find_classes(hint):
         yield from find_classes(inner)
 
 
-def test_every_encoded_field_has_a_position():
+def test_every_stored_field_has_a_position():
     roots = [*samples.TYPES["row"], *samples.TYPES["response"]]
-    roots += [hint for hint, _ in rpc_samples.list_types().values()]
     classes = {cls for root in roots for cls in find_classes(root)}
     assert sorted(cls.__name__ for cls in classes) == sorted(ENCODED_FIELDS)
     for cls in classes:
@@ -46,7 +44,6 @@ def test_every_encoded_field_has_a_position():
 
 def test_current_values_can_be_recorded():
     assert {kind for kind, _ in samples.describe().values()} == {"row", "response"}
-    assert all(rpc_samples.describe().values())
 
 
 @pytest.fixture

@@ -1,108 +1,175 @@
-"""A journal owner of the previous release serves the current clients and workers, and the reverse."""
+"""What happens when processes of the previous and the current release meet during an upgrade."""
 
-import json
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
 from tests.integration.workers import owner_pid, stop_owner
 from tests.prerequisites import ROOT
 
-QUEUES = {
-    "default": 5,
-    "limited": {"global_limit": 2, "rate": "100/s"},
-    "tenants": {"partition": ("input", "number"), "rate": {"allowed": 40, "period": 60, "per_key": True}},
-}
-JOBS = """
-    from django_belay import Cost, Workflow, queues, schedules, step
-
-    @step(cost=Cost(tokens=5))
-    def record(text: str) -> None:
-        note(text)
-
-    @job(backoff=[0.1])
-    def double(ctx, number: int):
-        if ctx.attempt == 1:
-            raise ConnectionError
-        return number * 2
-
+ADVICE = "Stop every process that uses the journal, including its owner, and then start them all"
+GREETING = """
     @job
-    def order(ctx):
-        ctx.on_abort(record, "refund")
-        ctx.emit("started")
-        doubled = ctx.map_children("parts", double, [{"number": 1}, {"number": 2}])
-        ctx.publish(doubled)
-        record("waiting")
-        name, _ = ctx.first(paid=lambda: ctx.wait_signal("paid"), closed=lambda: ctx.wait_signal("closed"))
-        return [name, ctx.receive().payload]
+    def greet(name: str):
+        note(name)
 """
-START = """
-    with transaction.atomic():
-        order.using(unique="paid").enqueue()
-    order.using(unique="cancelled").enqueue()
-    flow = Workflow("numbers")
-    flow.add("first", double.using(queue="limited"), number=3)
-    flow.add("second", double.using(queue="tenants"), number=4, deps=["first"])
-    flow.enqueue()
-    queues.put("reports", limit=3)
-    schedules.put("yearly", "@yearly", double, {"number": 5}, paused=True)
-"""
-FINISH = """
-    import json
-    client.find("cancelled").cancel()
-    paid = client.find("paid")
-    paid.signal("paid")
-    client.send("paid", "thanks")
-    print(json.dumps({
-        "order": [paid.result(timeout=60), paid.published(), [event.payload for event in paid.events()]],
-        "doubled": sorted(one.result(timeout=60) for one in client.list_jobs(kind="shop.double")),
-        "schedules": [one.name for one in schedules.list()],
-    }))
-"""
-RETRY_GROUP = """
-    from django.utils import timezone
-    from django_belay import bulk
-    from django_belay.contract.job import NewJob
-    from django_belay.db import storage_for_client
+ENQUEUE = """
+    from contextlib import nullcontext
+    from django_belay.exceptions import Unavailable
 
-    [parent] = client.list_jobs(kind="shop.order", states=["cancelled"])
-    row = NewJob(kind="shop.late", queue="unserved", parent_id=parent.id)
-    client.cancel(storage_for_client().storage.insert_jobs([row], now=timezone.now())[0].job_id)
-    print([result.code for result in bulk.retry(bulk.where(kind="shop.late"))])
+    for name, block in ("plain", nullcontext), ("atomic", transaction.atomic):
+        try:
+            with block():
+                greet.enqueue(name)
+        except Unavailable as error:
+            print(name, error)
 """
+ADMIN_SETTINGS = """
+    INSTALLED_APPS += [f"django.contrib.{name}" for name in "admin auth contenttypes messages sessions".split()]
+    MIDDLEWARE = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ]
+    processors = [
+        "django.template.context_processors.request",
+        "django.contrib.auth.context_processors.auth",
+        "django.contrib.messages.context_processors.messages",
+    ]
+    TEMPLATES = [{
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "APP_DIRS": True,
+        "OPTIONS": {"context_processors": processors},
+    }]
+    ROOT_URLCONF, STATIC_URL, ALLOWED_HOSTS = "urls", "/static/", ["testserver"]
+"""
+ADMIN_URLS = """
+    from django.contrib import admin
+    from django.urls import path
+
+    urlpatterns = [path("admin/", admin.site.urls)]
+"""
+OPEN_ADMIN = """
+    from django.contrib.auth.models import User
+    from django.test import Client
+
+    browser = Client()
+    browser.force_login(User.objects.create_superuser("admin"))
+    print(browser.get("/admin/belay/overview/", follow=True).content.decode())
+"""
+
+
+def use(project, source):
+    project.environment["PYTHONPATH"] = str(source)
+    assert project.python("print(client.__file__)").startswith(str(source))
+
+
+@contextmanager
+def serve_journal(project):
+    command = [sys.executable, "manage.py", "belay_journal", "serve"]
+    with subprocess.Popen(command, cwd=project.path, env=project.environment) as owner:
+        try:
+            project.until(lambda: owner_pid(project.path / "journal") == owner.pid)
+            yield owner
+        finally:
+            owner.terminate()
 
 
 @pytest.mark.parametrize("storage", ["journal"])
 @pytest.mark.parametrize("older", ["owner", "client"])
-def test_jobs_finish(project, previous_source, older):
+def test_journal_refuses_another_release(project, previous_source, older):
     sources = {"owner": ROOT, "client": ROOT, older: previous_source}
-    project.create(
-        JOBS, 'BELAY["STORAGE"]["OPTIONS"]["auto_serve"] = False', QUEUES=QUEUES, SWEEP_INTERVAL=0.2
-    )
-    environment = {**project.environment, "PYTHONPATH": str(sources["owner"])}
-    project.environment["PYTHONPATH"] = str(sources["client"])
-    assert project.python("print(client.__file__)").startswith(str(sources["client"]))
+    project.write("urls.py", ADMIN_URLS)
+    project.create(GREETING, ADMIN_SETTINGS)
+    use(project, sources["owner"])
+    with serve_journal(project) as owner:
+        project.python("greet.enqueue('before')")
+        use(project, sources["client"])
 
-    command = [sys.executable, "manage.py", "belay_journal", "serve"]
-    with subprocess.Popen(command, cwd=project.path, env=environment) as owner:
-        try:
-            project.until(lambda: owner_pid(project.path / "journal"))
-            project.python(START)
-            project.start_worker()
-            project.until(lambda: project.notes() == ["waiting", "waiting"])
-            assert json.loads(project.python(FINISH)) == {
-                "order": [["paid", "thanks"], [2, 4], ["started"]],
-                "doubled": [2, 2, 4, 4, 6, 8],
-                "schedules": ["yearly"],
-            }
-            project.until(lambda: "refund" in project.notes())
-            assert "No problems detected" in project.manage("belay_stats").stdout
-            if older == "owner":
-                assert project.python(RETRY_GROUP).strip() == "['undone']"
-            assert owner_pid(project.path / "journal") == owner.pid
-        finally:
-            owner.terminate()
+        def is_refusal(text):
+            return f"(process {owner.pid}) cannot be used" in text and ADVICE in text
+
+        refusals = dict(line.split(" ", 1) for line in project.python(ENQUEUE).splitlines())
+        # The current owner can read the rows of every earlier release, which doesn't check before it stores one.
+        assert list(refusals) == (["plain", "atomic"] if older == "owner" else ["plain"])
+        assert all(map(is_refusal, refusals.values())), refusals
+        assert is_refusal(project.python(OPEN_ADMIN))
+        for command in ["belay_jobs", "cancel", "--queue", "default"], ["belay_stats"]:
+            done = project.manage(*command, check=False, timeout=60)
+            assert (done.returncode != 0, is_refusal(done.stderr)) == (True, True), done
+        worker = project.start_worker("--until-empty")
+        project.until(lambda: is_refusal(project.log()))
+        assert (project.notes(), owner_pid(project.path / "journal")) == ([], owner.pid)
+        if older == "client":
+            worker.terminate()
+            worker.wait(60)
+
+    use(project, ROOT)
+    if older == "client":
+        worker = project.start_worker("--until-empty")
+    assert worker.wait(90) == 0, (
+        project.log()
+    )  # A worker that was refused takes over once the owner has stopped.
+    assert sorted(project.notes()) == (["before"] if older == "owner" else ["atomic", "before"])
+    assert {(row["state"], row["attempt"]) for row in project.jobs()} == {("succeeded", 1)}
+
+
+SHOP = """
+    from django_belay import Debounce, Workflow
+
+    @job
+    def record(name: str):
+        note(name)
+
+    @job(serial=lambda name: "account")
+    def book(name: str):
+        note(f"start {name}")
+        wait_for("open")
+        note(f"end {name}")
+
+    @job(debounce=Debounce(0.2, key=lambda name: "index"))
+    def index(name: str):
+        note(name)
+
+    @job
+    def order(ctx):
+        note(ctx.wait_signal("paid"))
+"""
+ENQUEUE_EACH_KIND = """
+    record.enqueue("plain")
+    order.using(unique="order").enqueue()
+    order.using(unique="order").enqueue()
+    book.enqueue("first")
+    book.enqueue("second")
+    with transaction.atomic():
+        index.enqueue("superseded")
+        index.enqueue("debounced")
+    flow = Workflow("flow")
+    flow.add("head", record, name="head")
+    flow.add("tail", record, name="tail", deps=["head"])
+    flow.enqueue()
+"""
+
+
+def test_previous_release_enqueues_for_a_current_worker_on_postgresql(project, previous_source):
+    project.create(SHOP, QUEUES={"default": 4})
+    project.start_worker()
+    project.python("record.enqueue('started').result(timeout=60)")
+
+    use(project, previous_source)
+    project.python(ENQUEUE_EACH_KIND)
+    project.until(lambda: {"start first", "debounced", "tail"} <= set(project.notes()))
+    project.until(lambda: project.sql("SELECT 1 FROM belay_jobs WHERE await_name = 'paid'"))
+    project.python("client.find('order').signal('paid', 'signalled')")
+    project.write("open")
+    project.until(lambda: project.sql("SELECT DISTINCT state FROM belay_jobs") == [("succeeded",)])
+
+    notes, serial = project.notes(), ["start first", "end first", "start second", "end second"]
+    assert sorted(notes) == sorted(["started", "plain", "signalled", "debounced", "head", "tail", *serial])
+    assert [one for one in notes if one in serial] == serial
+    assert notes.index("head") < notes.index("tail")
 
 
 PAYMENT = """
@@ -114,7 +181,7 @@ PAYMENT = """
     def refund(result):
         note(f"refund {result}")
 
-    @step(undo=refund if UNDO else None, undo_unfinished=UNDO)
+    @step(undo=refund if UNDO else None, undo_unfinished=UNDO, max_attempts=1)
     def charge():
         note(current_step().idempotency_key)
         if not Path("answer").exists():
@@ -129,14 +196,13 @@ PAYMENT = """
 
 
 @pytest.mark.parametrize("has_undo", [False, True])
-@pytest.mark.parametrize("first", ["previous", "current"])
-def test_unanswered_call_keeps_its_key_between_releases(project, previous_source, first, has_undo):
-    sources = [previous_source, ROOT][:: 1 if first == "previous" else -1]
+def test_unanswered_call_keeps_its_key_after_an_upgrade(project, previous_source, has_undo):
     project.create(PAYMENT.replace("UNDO = False", f"UNDO = {has_undo}"))
+    project.environment["PYTHONPATH"] = str(previous_source)
     project.python("buy.enqueue()")
-    for turn, source in enumerate(sources * 2):
+    for turn, source in enumerate([previous_source, ROOT, ROOT, ROOT]):
         project.environment["PYTHONPATH"] = str(source)
-        if source == ROOT and (turn > 1 or (turn and has_undo)):  # The history shows that the call has begun.
+        if turn > 1 or (turn and has_undo):  # The history shows that the call has begun.
             project.write("guard")
         if turn == 3:
             project.write("answer")
@@ -159,7 +225,7 @@ MAIL = """
 
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
-def test_releases_share_a_rate_limit_and_a_rollback_leaves_no_job_waiting(project, previous_source):
+def test_rate_limit_and_its_line_outlast_an_upgrade(project, previous_source):
     def run(source, code):
         project.environment["PYTHONPATH"] = str(source)
         code = f"from shop.jobs import *; {code}; print(client.__file__)"
@@ -167,13 +233,12 @@ def test_releases_share_a_rate_limit_and_a_rollback_leaves_no_job_waiting(projec
         return "".join(project.notes())
 
     project.create(MAIL, 'import os; BELAY["RATES"] = {"mail": os.environ.get("RATE", "2/h")}')
-    assert run(ROOT, "send.enqueue('a'); send.using(run_after=600).enqueue('z'); drain()") == "a"
-    assert run(previous_source, "send.enqueue('b'); send.enqueue('e'); drain()") == "ab"
-    assert run(ROOT, "send.enqueue('c'); send.enqueue('d'); drain()") == "ab"
-
-    project.manage("belay_jobs", "move", "--queue", "default", "--to-queue", "default")
+    assert run(previous_source, "[send.enqueue(name) for name in 'abcd']; drain()") == "ab"
     if project.storage == "journal":
         stop_owner(project.path / "journal")
+    assert run(ROOT, "send.enqueue('e'); drain()") == "ab"
+
     project.environment["RATE"] = "5/h"
-    assert sorted(run(previous_source, "drain()")) == list("abcde")
-    assert sorted(run(ROOT, "drain(with_scheduled=True)")) == list("abcdez")
+    project.start_worker()
+    project.until(lambda: len(project.notes()) == 5)
+    assert sorted(project.notes()) == list("abcde")

@@ -223,5 +223,5 @@ class Client(threading.Thread):
             self.confirmed.tokens += tokens
         else:
             bucket = f"bucket-{self.number}"
-            self._store.debit_rate(bucket, amount=tokens, period_s=10**9, now=datetime.now(UTC))
+            self._store.debit_counters([(bucket, 10**9, tokens)], now=datetime.now(UTC))
             self.confirmed.debits += tokens

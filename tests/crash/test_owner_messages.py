@@ -123,12 +123,15 @@ def test_deadline_shortens_the_timeout(owners: Owners, store: RemoteStore) -> No
     assert add(store)  # The original client has no deadline.
 
 
-def test_protocol_mismatch(owners: Owners, store: RemoteStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handshake, "PROTOCOL", 99)
+@pytest.mark.parametrize(("name", "value"), [("PROTOCOL", 99), ("__version__", "99.0")])
+def test_protocol_mismatch(
+    owners: Owners, store: RemoteStore, monkeypatch: pytest.MonkeyPatch, name: str, value: object
+) -> None:
+    monkeypatch.setattr(handshake, name, value)
     message = get_message(lambda: add(store))
     assert message.startswith(f"The owner of the journal at {owners.journal_dir.directory} (process ")
-    assert "uses protocol 99" in message
-    assert message.endswith(f". Run the same version in all processes that share the journal. {NOT_SENT}")
+    assert f"the client (version {handshake.__version__!r}) uses protocol {handshake.PROTOCOL}," in message
+    assert message.endswith(f"start them all with the same version of django-belay. {NOT_SENT}")
 
 
 def test_oversized_request(journal: JournalDirectory, store: RemoteStore) -> None:

@@ -37,9 +37,8 @@ from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue,
 from django_belay.storage.journal.files.disk import write_file
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error, encode_error
-from django_belay.storage.journal.rpc.handshake import ConnectionRejected
+from django_belay.storage.journal.rpc.handshake import ConnectionRejected, VersionMismatch
 from django_belay.storage.journal.rpc.owner import ensure_store
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.capacity import JOB_BYTES
@@ -98,7 +97,7 @@ class OutboxResult(JoiningDeferred[T]):
         """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
         try:
             result = self._outbox.apply_or_store(row.chain, row.entry, row.now, is_late=True)
-        except (Unavailable, JournalError, UnknownOperation):
+        except (Unavailable, JournalError):
             raise  # The write is not stored and may not have been applied, so the caller must know.
         except BelayError as error:
             self.response = None, encode_error(error)
@@ -110,7 +109,7 @@ class OutboxResult(JoiningDeferred[T]):
         self.finish()
 
     def delay(self) -> None:
-        self.is_delayed = True
+        self.is_delayed, self._outbox.has_met_owner = True, False
         JoiningDeferred(self._on_delay, self._description).run()
         self._outbox.deliver_later(self)
 
@@ -162,8 +161,8 @@ class Outbox:
         self._waiting: deque[OutboxResult[Any]] = deque(maxlen=_MAX_WAITING)
         self._is_delivering = threading.Lock()
         self._is_closed = False
-        #: Whether the owner runs a release without the outbox, or ``None`` if that is not known.
-        self._is_owner_old: bool | None = None
+        #: Whether an owner has accepted this process's version, and no write has been delayed since.
+        self.has_met_owner = False
 
     def close(self) -> None:
         self._is_closed = True
@@ -205,8 +204,9 @@ class Outbox:
         if not self.session.is_joined():
             return self._send(chain, posted, then, now)
         # A manual transaction has no commit hook.
-        if not (self.session.connection.in_atomic_block and self._check(chain, entry.write)):
+        if not self.session.connection.in_atomic_block:
             return None
+        self._check(chain, entry.write)
         try:
             postponed.insert_rows(self.session.connection)
             if not chain.try_add(entry, now=now, key=key):
@@ -228,9 +228,6 @@ class Outbox:
                 return None
             result = self.apply_or_store(chain, posted.entry, now, is_late=False)
         except Error:
-            return None
-        except UnknownOperation:
-            self._is_owner_old = True
             return None
         if result is not _STORED:
             return JoiningDeferred.of(then(responses.unpack(result)))
@@ -266,7 +263,7 @@ class Outbox:
             self._add_applied(chain, entry, now)
         if is_sender_free:
             self.free_senders.append(entry.sender)
-        self._is_owner_old = False
+        self.has_met_owner = True
         return result
 
     def _add_applied(self, chain: table.Chain, entry: Entry, now: datetime) -> None:
@@ -291,8 +288,8 @@ class Outbox:
             with suppress(BelayError, Error):
                 self.call_owner(partial(self.deliver, applied=body))
 
-    def _check(self, chain: table.Chain, write: Write) -> bool:
-        """Raise the errors that can be known before the commit. Return whether the owner can take the write.
+    def _check(self, chain: table.Chain, write: Write) -> None:
+        """Raise the errors that can be known before the commit.
 
         The transaction may have SQLite's write lock, so this makes as few requests as it can.
         """
@@ -300,9 +297,9 @@ class Outbox:
         may_be_full = self._may_be_full(count)
 
         def check(storage: JournalOperations) -> None:
-            if may_be_full or self._is_owner_old is not False:
+            if may_be_full or not self.has_met_owner:
                 storage.check_room(count)
-                self._is_owner_old = False
+                self.has_met_owner = True
             match write:
                 case Enqueue(workflow_id=str(workflow_id)) if storage.workflow_states(workflow_id):
                     raise duplicate_workflow_error(workflow_id)
@@ -312,11 +309,10 @@ class Outbox:
                     storage.check_room(1)
 
         try:
-            with suppress(Unavailable):
-                self.call_owner(check)
-        except UnknownOperation:
-            self._is_owner_old = True
-        return not self._is_owner_old
+            self.call_owner(check)
+        except Unavailable as error:
+            if isinstance(error.__cause__, VersionMismatch):  # That owner may be unable to read the row.
+                raise
 
     def _may_be_full(self, count: int) -> bool:
         has_budget = bool(self._options.max_state_bytes or self._options.max_history_bytes)

@@ -22,8 +22,7 @@ from django_belay.storage.base.steps import PendingStep
 from django_belay.storage.base.writes import RecordStep
 
 NEEDS_OUTBOX: Final = (
-    "Run 'manage.py migrate', and restart the journal owner if it runs an earlier release. The outbox needs a "
-    "SQLite file, PostgreSQL or MySQL, and the 'belay' profile."
+    "Run 'manage.py migrate'. The outbox needs a SQLite file, PostgreSQL or MySQL, and the 'belay' profile."
 )
 
 

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 
-from django_belay.contract.admission import MAX_COUNT, Limits, Rate, window_start
+from django_belay.contract.admission import MAX_COUNT, Limits, Rate
 from django_belay.contract.job import Job
 from django_belay.contract.names import resource_bucket
 from django_belay.engine.limits.recount import Recount, is_late_start
@@ -93,16 +93,7 @@ def refund_unstarted(jobs: Sequence[Job], services: Services, *, charged_at: dat
     for changes in by_queue.values():
         if debits := changes.to_list():
             with suppress(StorageError):
-                _write(services, changes.rate, debits, services.clock.now())
-
-
-def _write(services: Services, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
-    if rate.strict:
-        services.storage.debit_counters(debits, now=now)
-        return
-    for bucket, window, amount in debits:  # Older journal owners have only this operation.
-        at = now if window == window_start(now, rate.period_s) else datetime.fromtimestamp(window, UTC)
-        services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=at)
+                services.storage.debit_counters(debits, now=services.clock.now())
 
 
 class _Changes:
@@ -187,9 +178,9 @@ class Debits:
         used = [(bucket, window, amount) for bucket, window, amount in debits if amount > 0]
         if refunded:
             with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
-                _write(self._services, changes.rate, refunded, now)
+                self._services.storage.debit_counters(refunded, now=now)
         if used:
-            write = partial(_write, self._services, changes.rate, used, now)
+            write = partial(self._services.storage.debit_counters, used, now=now)
             retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
 
     def _find(self, resource: str | None) -> _Changes | None:

@@ -40,7 +40,7 @@ def send_socket(carrier: socket.socket, data: bytes, sock: socket.socket) -> Non
 def receive_socket(carrier: socket.socket, size: int) -> tuple[bytes, socket.socket | None]:
     """Return up to ``size`` bytes, and the socket that was sent with them, if any."""
     data, descriptors, _, _ = socket.recv_fds(carrier, size, 2)
-    for receipt in descriptors[1:]:  # A process that still runs release 1.2 or earlier sends none.
+    for receipt in descriptors[1:]:  # The system omits it if this process has no free descriptor.
         os.close(receipt)
     if not descriptors:
         return data, None

@@ -11,7 +11,7 @@ from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import LeaseLost, StorageError, Unavailable
+from django_belay.exceptions import LeaseLost, Unavailable
 from django_belay.records.cancel_requests import get_interruption
 
 POLL_S = 1.0
@@ -41,8 +41,6 @@ class Interruptions:
             requested, signalled = self._find_requests([lease for run in runs for lease in run.leases], tasks)
         except Unavailable:  # The claim loop reports it.
             return
-        except StorageError:  # An older journal owner lacks the call, so each task looks for its own signal.
-            requested, signalled = set(), list(tasks)
         for task in signalled:
             task.send(RevocationNotice())
         for run in runs:

@@ -10,7 +10,6 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Continued, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
-from django_belay.storage.base.declarations import write
 
 
 # Ack and Applied are read-only, but frozen=True would slow down every job.
@@ -89,6 +88,5 @@ class AckStorage(Protocol):
             AckGroupError: Some acks could not be written. All the others were written.
         """
 
-    @write(wire_name="hand_back")
     def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         """Make claimed jobs ready again immediately, without consuming an attempt."""

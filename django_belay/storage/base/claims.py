@@ -123,7 +123,7 @@ class ClaimStorage(Protocol):
             Contended: Another transaction held the limited queue's lock for too long.
         """
 
-    @read(fallback=None)
+    @read()
     def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
         """Return the highest priority, which is the lowest number, among a queue's due jobs.
 

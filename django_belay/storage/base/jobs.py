@@ -154,7 +154,7 @@ class JobStorage(Protocol):
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
         """Map unique keys to the IDs of a job's children, omitting keys without a child (§8.4)."""
 
-    @read(wire_name="child_ends")
+    @read()
     def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         """Return the outcome of each given child job's last link, in any order, omitting deleted jobs."""
 
@@ -162,7 +162,7 @@ class JobStorage(Protocol):
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         """Return whether any of the queues has a job scheduled for a future retry."""
 
-    @read(wire_name="find_aborted")
+    @read()
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         """Return the jobs cancelled or failed at or after ``since`` that need a cleanup job, oldest first."""
 
@@ -185,12 +185,9 @@ class JobStorage(Protocol):
     def list_used_queues(self) -> list[str]:
         """Return the sorted names of all queues that have unfinished or failed jobs, without counting the jobs."""
 
-    @read(fallback=None)  # The caller then reads the inspection index.
-    def list_queue_kinds(self) -> list[tuple[str, str]] | None:
-        """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others.
-
-        Return ``None`` if the journal's owner runs a release that cannot list them.
-        """
+    @read()
+    def list_queue_kinds(self) -> list[tuple[str, str]]:
+        """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others."""
 
     @write(repeatable=True)
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:

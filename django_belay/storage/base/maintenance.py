@@ -59,7 +59,7 @@ class MaintenanceStorage(Protocol):
     def resettle_workflows(self, *, now: datetime) -> int:
         """Release or cancel held workflow members according to their dependencies. Return the count."""
 
-    @write(repeatable=True, wire_name="resettle_debounced", fallback=0)
+    @write(repeatable=True)
     def resettle_lines(self, *, now: datetime) -> int:
         """Merge any remaining debounced calls, and release the jobs whose turn it is. Return the count."""
 

@@ -46,11 +46,11 @@ class MessageStorage(Protocol):
     def return_message(self, lease: Lease, name: str, record: JSON, step: NewStep, *, now: datetime) -> None:
         """Store a taken message again and record a step, unless the lease is lost or the step is recorded."""
 
-    @read(fallback=None)
+    @read()
     def find_last_job(self, inbox: Inbox) -> Job | None:
         """Return the inbox's unfinished job, or else the newest job that held its address as a unique key."""
 
-    @write(repeatable=True, fallback=0)
+    @write(repeatable=True)
     def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
         """Reconcile the unread messages of one address or of all addresses, and count the addresses affected.
 

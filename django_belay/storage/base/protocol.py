@@ -79,7 +79,7 @@ class Storage(
     def read_clock(self) -> datetime:
         """Return the backend's current time, to detect clock skew between nodes."""
 
-    @read(wire_name="facts")
+    @read()
     def stats(self) -> dict[str, JSON]:
         """Return backend-specific health statistics for monitoring."""
 

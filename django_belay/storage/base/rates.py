@@ -9,17 +9,17 @@ from typing import Protocol
 from django_belay.contract.admission import Rate
 from django_belay.contract.job import JSON
 from django_belay.records.step_limits import Refusal, StepLimit
-from django_belay.storage.base.declarations import local, read, write
+from django_belay.storage.base.declarations import read, write
 
 
 class RateStorage(Protocol):
     """A call that is repeated after a lost response may count twice, which cannot exceed a limit."""
 
-    @local
+    @write(repeatable=True)
     def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
         """Debit what a claim of one job with this partition key would. Return false if there is no room."""
 
-    @write(repeatable=True, wire_name="take_step_units")
+    @write(repeatable=True)
     def take_step_unit(
         self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
     ) -> Refusal | None:
@@ -28,7 +28,7 @@ class RateStorage(Protocol):
         ``replaces`` is the caller's previous ticket, which is deleted in either case.
         """
 
-    @write(repeatable=True, fallback=None)  # An older owner's ticket expires within seconds.
+    @write(repeatable=True)
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:
         """Delete the ticket of a caller that has stopped waiting, but may not join the line soon."""
 
@@ -36,41 +36,28 @@ class RateStorage(Protocol):
     def lift_step_pauses(self, prefix: str, *, now: datetime) -> int:
         """End the pauses whose buckets start with ``prefix``, and return the number of those buckets."""
 
-    @local
-    def book_without_line(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime | None:
-        """Return ``None`` if parked jobs can be woken. A journal owner of 1.2 books a time for the job instead."""
-
-    @write(repeatable=True, fallback=None)  # With an older owner, the job parks until a booked time.
+    @write(repeatable=True)
     def join_step_line(
         self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
         """Exchange a ticket for a place in the limit's line, and make the line due."""
 
-    @write(repeatable=True, fallback=None)
+    @write(repeatable=True)
     def make_step_line_due(self, limit: StepLimit, *, now: datetime) -> None:
         """Have a line searched again. A search that is in progress cannot undo this."""
 
-    @write(repeatable=True, fallback=None)
+    @write(repeatable=True)
     def advance_unwoken_job(self, queue: str, *, now: datetime) -> None:
         """Move the first due job that no line has woken to just before the woken jobs of its queue and priority.
 
         Nothing changes if it is already first, or if the move would exceed ``step_lines.MAX_ADVANCE_MS``.
         """
 
-    @read(fallback=[])
+    @read()
     def list_first_waiters(self, limit: StepLimit) -> list[str]:
         """Return the names of the waiters that the last search would have woken next, if they still wait."""
 
-    @read(fallback=[])
+    @read()
     def list_step_lines(
         self, signatures: Mapping[str, str], *, due_at: datetime | None, since: datetime | None = None
     ) -> list[tuple[str, str, str]]:
@@ -80,7 +67,7 @@ class RateStorage(Protocol):
         With ``since`` too, a backend may return only those that became due between the two times.
         """
 
-    @write(repeatable=True, fallback=None)
+    @write(repeatable=True)
     def wake_step_waiters(
         self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
     ) -> datetime | None:
@@ -89,7 +76,7 @@ class RateStorage(Protocol):
         Return when to call this again: ``now`` to finish the search, or when a full limit will have room.
         """
 
-    @read(fallback=[])
+    @read()
     def count_unwoken_jobs(
         self, signatures: Mapping[str, str], *, now: datetime
     ) -> list[tuple[str, str, int, datetime]]:

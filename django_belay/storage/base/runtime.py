@@ -109,7 +109,7 @@ class RuntimeStorage(Protocol):
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
         """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired."""
 
-    @write(repeatable=True, wire_name="beat")
+    @write(repeatable=True)
     def heartbeat(self, node: NodeRow) -> None: ...
 
     @read()

@@ -66,7 +66,6 @@ class SignalStorage(Protocol):
     def clear_signal(self, scope: str, name: str) -> bool:
         """Delete a signal and return whether it existed."""
 
-    @write(added=("sent_at", "clear_read_signal"))
     def clear_signal_in_run(
         self,
         lease: Lease,

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, Protocol
 
 from django_belay.contract.job import JSON, Event, Lease, RunStatus, Step
-from django_belay.storage.base.declarations import read, write
+from django_belay.storage.base.declarations import read
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -53,7 +53,7 @@ class PendingStep(NamedTuple):
 
 
 class StepStorage(Protocol):
-    @read(wire_name="get_standing")
+    @read()
     def get_run_status(self, job_id: int) -> RunStatus:
         """Return the job status that is checked before each step, or raise ``JobNotFound``."""
 
@@ -65,7 +65,7 @@ class StepStorage(Protocol):
     def get_steps(self, job_id: int) -> list[Step]:
         """Return a job's recorded steps, ordered by ``seq``."""
 
-    @read(wire_name="get_short_journals")
+    @read()
     def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         """Return the recorded steps of several jobs, ordered by ``seq``.
 
@@ -80,7 +80,6 @@ class StepStorage(Protocol):
     @read()
     def find_step(self, job_id: int, name: str) -> Step | None: ...
 
-    @write(added=("ancestor_ids", "put_shared_step"))
     def put_step(
         self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
     ) -> StepWritten:

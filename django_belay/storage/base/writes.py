@@ -346,7 +346,7 @@ def _control_rows(
     results = {result.job_id: result for result in rejections}
     allowed = [pk for pk in job_ids if pk not in results]
     for result in storage.control(action, allowed, now=now) if allowed else ():
-        # The backends, like the journal owners of earlier releases, give one reason for handlers and cleanups.
+        # The backends give one reason for handlers and cleanups.
         results[result.job_id] = result
         if isinstance(action, Retry) and result.code == "undone":
             results[result.job_id] = _reject_handled(storage, result.job_id, action) or result

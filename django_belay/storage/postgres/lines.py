@@ -87,7 +87,8 @@ def advance(session: Session, lines: Iterable[str | None], *, poke: PokePolicy |
     waiting: Rows = []
     try:
         for chunk in chunks(list(set(filter(None, lines))), CHUNK_SIZE):
-            # Lines share 256 locks, because the server's lock table is small. Released versions use these names.
+            # Lines share 256 locks, because the server's lock table is small.
+            # Their names must stay the same, because the previous release may enqueue during an upgrade.
             locks = list({f"belay_x_debounce:{line[-2:]}" for line in chunk})
             params: dict[str, Any] = {"classes": [0] * len(locks), "names": locks, "now": now}
             params |= _key_params(chunk) | timeout_params(None if session.is_joined() else MAX_WAIT_MS)

@@ -26,18 +26,6 @@ from django_belay.storage.postgres.session import Params, Rows, Transaction, ato
 
 
 class StepLineMixin(BookmarkMixin):
-    def book_without_line(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime | None:
-        return None
-
     def join_step_line(
         self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:

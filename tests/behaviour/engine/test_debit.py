@@ -77,12 +77,12 @@ def test_refund_is_not_repeated_after_lost_response(
 ) -> None:
     def lose_response(*args: Any, **kwargs: Any) -> None:
         monkeypatch.undo()
-        bench.storage.debit_rate(*args, **kwargs)
+        bench.storage.debit_counters(*args, **kwargs)
         raise Unavailable("The connection was lost.")
 
     def job(ctx: Any) -> None:
         bench.clock.advance(elapsed_s)
-        monkeypatch.setattr(bench.storage, "debit_rate", lose_response)
+        monkeypatch.setattr(bench.storage, "debit_counters", lose_response)
         ctx.debit(3)
 
     run(bench, job)

@@ -16,7 +16,7 @@ from django_belay.contract.names import job_scope
 from django_belay.engine.durable.limits.throttling import FIRST_FALLBACK, Throttle, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
-from django_belay.exceptions import Contended, StorageError
+from django_belay.exceptions import Contended
 from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, get_ticket_key, make_ticket
@@ -31,7 +31,6 @@ from django_belay.storage.base import (
     late_jobs,
     waking,
 )
-from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import claim_under_limits, claim_unlimited
 from tests.behaviour.workbench import Workbench
 
@@ -244,21 +243,16 @@ def test_job_does_not_pass_woken_jobs_if_it_would_expire_sooner(site, is_schedul
     assert next(claim_in_order(site)).input["name"] == ("woken" if is_scheduled else "a")
 
 
-@pytest.mark.parametrize("is_owner_older", [False, True])
-def test_job_that_parks_passes_its_slot_on_unless_it_was_woken(
-    remote_store, clock, monkeypatch, is_owner_older
-):
+def test_job_that_parks_passes_its_slot_on_unless_it_was_woken(remote_store, clock):
     site = Site(remote_store, clock)
     wake_before(site, *((name, {}) for name in "abc"))
-    if is_owner_older:
-        monkeypatch.delitem(dispatcher.OPERATIONS, "advance_unwoken_job")
     remote_store.debit_counters([(LIMIT.pause_bucket, to_ms(clock.now() + CYCLE), 1)], now=clock.now())
     site.bench.services = replace(site.bench.services, skips_backoffs=False)
     site.bench.hook()
     order = [site.bench.run().input["name"]]
     remote_store.advance_unwoken_job("default", now=clock.now())
     order += [site.bench.run().input["name"] for _ in range(4)]
-    assert order == ("woken woken a b c" if is_owner_older else "woken a b c woken").split()
+    assert order == ["woken", "a", "b", "c", "woken"]
 
 
 def test_line_wakes_no_job_for_the_units_of_parallel_calls(site, monkeypatch):
@@ -693,42 +687,3 @@ def test_job_that_an_earlier_release_booked_joins_the_line(site):
     site.clock.set(until)
     site.work()
     assert (site.runs, site.serve()) == (1, [["booked"]])
-
-
-def test_jobs_wake_themselves_while_the_journal_has_an_older_owner(remote_store, clock, monkeypatch):
-    for name in (
-        "has_step_lines",
-        "join_step_line",
-        "list_step_lines",
-        "wake_step_waiters",
-        "lift_step_pauses",
-    ):
-        monkeypatch.delitem(dispatcher.OPERATIONS, name)
-    site = Site(remote_store, clock)
-    site.add("a", 7)
-    assert (list(chain(*site.serve(4))), site.runs) == (["a"] * 7, 14)
-    with pytest.raises(StorageError, match="cannot lift a pause"):
-        remote_store.lift_step_pauses(LIMIT.pause_bucket, now=clock.now())
-
-
-def test_line_works_with_an_owner_of_the_previous_release(remote_store, clock, monkeypatch):
-    async def main():
-        await asyncio.gather(*(asyncio.to_thread(site.call, name) for name in "ab"))
-
-    for name in "count_unwoken_jobs", "drop_step_ticket":
-        monkeypatch.delitem(dispatcher.OPERATIONS, name)
-    site = Site(remote_store, clock)
-    site.bench.define(main, "tasks")
-    site.bench.add("tasks")
-    site.work()
-    assert remote_store.count_unwoken_jobs({}, now=clock.now() + CYCLE) == []
-    assert site.serve() == [["a", "b"]]
-
-
-def test_older_owner_counts_one_quota_and_refuses_several(remote_store, clock, monkeypatch):
-    monkeypatch.delitem(dispatcher.OPERATIONS, "take_step_units")
-    *taken, refusal = (remote_store.take_step_unit(LIMIT, 2, lifetime_s=0, now=clock.now()) for _ in range(3))
-    assert (taken, refusal.has_room(LIMIT)) == ([None, None], False)
-    several = replace(LIMIT, others=((5, 1),))
-    refusal = remote_store.take_step_unit(several, 2, lifetime_s=0, now=clock.now())
-    assert refusal.find_room(several, 1, clock.now()) > clock.now()

@@ -412,9 +412,9 @@ def test_slices_are_pruned_once_they_stop_counting(store, clock, period_s):
     assert len(worker.take()) == 20
 
 
-def test_other_queues_lose_no_job_when_the_journal_rejects_a_strict_claim(journal_store, clock, monkeypatch):
+def test_other_queues_lose_no_job_when_a_limited_claim_fails(journal_store, clock, monkeypatch):
     def reject(*args, **kwargs):
-        raise Contended("The journal owner runs an older version.")
+        raise Contended("The queue is locked.")
 
     worker = Worker(journal_store, clock, q=Limits(rate=STRICT), plain=Limits())
     worker.fill(1)

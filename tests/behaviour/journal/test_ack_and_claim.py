@@ -9,15 +9,11 @@ from typing import Any
 
 import pytest
 
-from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
-from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand
-from django_belay.storage.journal.rpc import connection, dispatcher
+from django_belay.storage.journal.rpc import connection
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.codec import build_codec
-from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import LEASE_TTL, add, add_running, claim_one, get_states, make_ack
@@ -110,34 +106,3 @@ def test_oversized_result_does_not_block_the_claim(
     results, [job] = journal.ack_and_claim(make_ack(small), make_ack(large, Succeeded(b"1" * 1001)))
     assert results == [None, None]
     assert get_states(journal.client, [small.id, large.id, job.id]) == ["running"] * 3
-
-
-def test_older_owner_only_gets_claims_until_it_is_replaced(
-    journal: Journal, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    [job] = add_running(journal.client, clock)
-    with monkeypatch.context() as patch:
-        patch.setattr(dispatcher, "OPERATIONS", {"claim": OPERATIONS["claim"]})
-        results, jobs = journal.ack_and_claim(make_ack(job))
-    assert (results, len(jobs)) == ([None], 1)
-    assert journal.ack_and_claim(make_ack(job))[0] == [None]  # The operation is not tried again.
-    journal.replace_owner()
-    journal.client.check_schema()
-    assert journal.ack_and_claim(make_ack(job))[0] == [Applied(job.id, "succeeded")]
-
-
-def test_older_owner_is_never_asked_to_approximate_a_strict_limit(
-    journal: Journal, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def claim(rate: Rate) -> list[Job]:
-        round_ = ClaimRound(leased_by="next", lease_until=clock.now() + LEASE_TTL)
-        demand = Demand(queue="default", take=1)
-        return journal.client.claim_limited(
-            round_, demand=demand, limits=Limits(rate=rate), local_limit=1, now=clock.now()
-        )
-
-    monkeypatch.setattr(dispatcher, "OPERATIONS", {"claim_limited": OPERATIONS["claim_limited"]})
-    with pytest.raises(Contended, match="older version"):
-        claim(Rate(allowed=5, period_s=60, strict=True))
-    assert len(claim(Rate(allowed=5, period_s=60))) == 1
-    assert build_codec(Rate, where="rate").to_json(Rate(allowed=5, period_s=60)) == [5, 60, 1, None]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.engine.supervisor.scheduler import Scheduler
@@ -84,9 +85,9 @@ def test_state_budget_counts_unfinished_jobs(
         assert get_usage(store, clock) == 3 * size
         ack_job(store, clock, first)
         ack_job(store, clock, second, Failed(error={"error": "E"}))
-        store.request_cancel(ids[2], reason="cancelled", now=clock.now())
+        store.control(Cancel(reason="cancelled"), [ids[2]], now=clock.now())
         assert len(fill(store, clock, priority)) == 3
-        store.retry(second.id, now=clock.now())
+        store.control(Retry(), [second.id], now=clock.now())
         assert get_usage(store, clock) == 4 * size
     with serve(tmp_path, clock, profile=profile, max_state_bytes=3 * size) as store:
         assert get_usage(store, clock) == 4 * size

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 import pytest
 from django.core.management import call_command
 
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.contract.state import State
@@ -147,7 +148,7 @@ def test_retrying_a_parent_during_compaction(
 
     def throttle(done: int) -> None:
         if not retried:
-            retried.append(store.retry(parent.id, now=clock.now()).state)
+            retried.append(store.control(Retry(), [parent.id], now=clock.now())[0].state)
 
     assert run_compaction(store, clock, throttle).expired_jobs == 0
     assert retried == ["ready"]

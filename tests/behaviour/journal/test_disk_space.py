@@ -39,7 +39,7 @@ def test_running_jobs_finish_on_the_reserve(
     store.put_step(done.id, NewStep(name="charge", value=b"1"), now=now)
     store.append_event(done.id, {"progress": 1}, now=now)
     store.put_signal(job_scope(done.id), "go", None, now=now)
-    store.debit_rate("bucket", amount=1, period_s=60, now=now)
+    store.debit_counters([("bucket", 60, 1)], now=now)
     add(store, clock, parent_id=done.id)
     store.insert_reserved([NewJob(kind="committed")], [reserved], now=now)
     failure = make_ack(failed, Failed(error={"error": "no"}), NewJob(kind="on_failure"))

@@ -95,6 +95,7 @@ VIOLATIONS: dict[str, tuple[bytes, bool, str]] = {
     "empty frame": (raw(b""), False, "bytes, got 0"),
     "no handshake": (request(1), False, "uses protocol None"),
     "another protocol": (framed({**HELLO, "belay": PROTOCOL + 1}), False, f"protocol {PROTOCOL + 1}"),
+    "another version": (framed({**HELLO, "version": "2.99.0"}), False, "(version '2.99.0')"),
     "deeply nested protocol": (raw(b'{"belay":' + b"[" * 1000 + b"]" * 1000 + b"}"), False, ""),
     "invalid client ID": (framed({**HELLO, "client": "../x"}), False, "handshake must contain"),
     "invalid role": (framed({**HELLO, "role": "owner"}), False, "handshake must contain"),

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.actions import Cancel, Erase, Freeze
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
@@ -59,7 +60,7 @@ REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], d
         "put_step", (run.id, NewStep(name="s", value=b"7", tokens=5)), {"now": clock.now()},
     ),
     "a debit": lambda *args: (
-        "debit_rate", ("queue:q",), {"amount": 3, "period_s": 60, "now": args[2].now()},
+        "debit_counters", ([("queue:q", 60, 3)],), {"now": args[2].now()},
     ),
     "a signal": lambda _, waiting, clock: (
         "put_signal", (f"job:{waiting.id}", "go", 1), {"to_job": True, "now": clock.now()},
@@ -78,12 +79,12 @@ REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], d
         "ack_group", ([make_ack(run), Ack(lease=Lease(job_id=waiting.id, attempt=1, leased_by="w"), outcome=Succeeded())],),
         {"now": clock.now()},
     ),
-    "a release": lambda run, _, clock: ("hand_back", ([Lease.from_job(run)],), {"now": clock.now()}),
+    "a release": lambda run, _, clock: ("release", ([Lease.from_job(run)],), {"now": clock.now()}),
     "a cancellation": lambda _, waiting, clock: (
-        "request_cancel", (waiting.id,), {"reason": "enough", "now": clock.now()},
+        "control", (Cancel(reason="enough"), [waiting.id]), {"now": clock.now()},
     ),
-    "a frozen job": lambda _, waiting, clock: ("freeze", (waiting.id,), {"now": clock.now()}),
-    "an erased payload": lambda _, waiting, clock: ("erase_payload", (waiting.id,), {"now": clock.now()}),
+    "a frozen job": lambda _, waiting, clock: ("control", (Freeze(), [waiting.id]), {"now": clock.now()}),
+    "an erased payload": lambda _, waiting, clock: ("control", (Erase(), [waiting.id]), {"now": clock.now()}),
     "a paused queue": lambda *args: ("pause_queue", ("q",), {"now": args[2].now()}),
     "a deleted queue": lambda *_: ("delete_queue", ("there",), {}),
 }  # fmt: skip
@@ -140,12 +141,12 @@ def test_resent_ack_of_a_core_job_is_recognized(
 
 def test_resent_cancel_of_a_core_job_is_recognized(owner: ReplaceableOwner, clock: SimClock) -> None:
     [job_id] = add(owner.store, clock)
-    expected = owner.send(1, "request_cancel", job_id, reason="cancelled", now=clock.now())
+    expected = owner.send(1, "control", Cancel(reason="cancelled"), [job_id], now=clock.now())
     owner.take_over([])
-    again = owner.send(1, "request_cancel", job_id, reason="cancelled", is_resent=True, now=clock.now())
+    again = owner.send(1, "control", Cancel(reason="cancelled"), [job_id], is_resent=True, now=clock.now())
     assert again == expected
     assert b"state is cancelled" in owner.send(
-        2, "request_cancel", job_id, reason="cancelled", now=clock.now()
+        2, "control", Cancel(reason="cancelled"), [job_id], now=clock.now()
     )
 
 

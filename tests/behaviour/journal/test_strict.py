@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from django_belay.contract.actions import Dismiss, Erase
+from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.exceptions import NotSupportedByProfile
@@ -160,8 +160,8 @@ def test_cancel_finishes_waiting_and_running_jobs_immediately(strict: Strict, cl
     [waiting] = add(store, clock)
     [job, self_cancelled] = add_running(store, clock, 2)
 
-    [result] = store.request_cancel(job.id, reason="an operator", now=clock.now())
-    store.request_cancel(waiting, reason="an operator", now=clock.now())
+    [result] = store.control(Cancel(reason="an operator"), [job.id], now=clock.now())
+    store.control(Cancel(reason="an operator"), [waiting], now=clock.now())
     ack_job(store, clock, self_cancelled, Cancelled(reason="mine"))
 
     assert (result.state, result.requested) == ("cancelled", False)
@@ -174,7 +174,7 @@ def test_cancel_finishes_waiting_and_running_jobs_immediately(strict: Strict, cl
 def test_manual_retry_resets_the_attempt_count(strict: Strict, clock: SimClock) -> None:
     [job] = add_running(strict.store, clock, max_attempts=1)
     ack_job(strict.store, clock, job, Failed(error={"error": "boom"}))
-    assert strict.store.retry(job.id, now=clock.now()).state == "ready"
+    assert strict.store.control(Retry(), [job.id], now=clock.now())[0].state == "ready"
     before = snapshot(strict.store, job.id)
     assert snapshot(strict.reopen(), job.id) == before
     ack_job(strict.store, clock, claim_one(strict.store, clock, queue="running"))
@@ -185,7 +185,7 @@ def test_manual_retry_resets_the_attempt_count(strict: Strict, clock: SimClock) 
 def test_pending_retry_can_be_run_immediately(strict: Strict, clock: SimClock) -> None:
     [job] = add_running(strict.store, clock)
     ack_job(strict.store, clock, job, Retried(ready_at=clock.now(), error={"error": "boom"}))
-    strict.store.reschedule(job.id, ready_at=clock.now(), now=clock.now())
+    strict.store.control(Reschedule(ready_at=clock.now()), [job.id], now=clock.now())
     assert claim_one(strict.store, clock, queue="running").attempt == 2
     assert strict.pairs() == {(8, 1)}
 
@@ -218,7 +218,7 @@ UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
     ),
     "events": lambda store, clock, lease: store.append_event(lease.job_id, {}, now=clock.now()),
     "signals": lambda store, clock, lease: store.put_signal("room", "go", {}, now=clock.now()),
-    "rate limits": lambda store, clock, lease: store.debit_rate("b", amount=1, period_s=1, now=clock.now()),
+    "rate limits": lambda store, clock, lease: store.debit_counters([("b", 60, 1)], now=clock.now()),
     "configuring or pausing queues": lambda store, clock, lease: store.pause_queue("q", now=clock.now()),
     "schedules": lambda store, clock, lease: store.put_cron(
         CronRow(name="c", expression="* * * * *", kind="k", input={}, opts={}), now=clock.now()
@@ -235,13 +235,15 @@ UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
     "results that are too large": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Succeeded(b"\x83a\x07")), now=clock.now()
     ),
-    "moving a job": lambda store, clock, lease: store.move(
-        add(store, clock)[0], queue="elsewhere", now=clock.now()
+    "moving a job": lambda store, clock, lease: store.control(
+        Move(queue="elsewhere"), [add(store, clock)[0]], now=clock.now()
     ),
-    "rescheduling a job": lambda store, clock, lease: store.reschedule(
-        add(store, clock)[0], ready_at=clock.now() + LEASE_TTL, now=clock.now()
+    "rescheduling a job": lambda store, clock, lease: store.control(
+        Reschedule(ready_at=clock.now() + LEASE_TTL), [add(store, clock)[0]], now=clock.now()
     ),
-    "freezing a job": lambda store, clock, lease: store.freeze(add(store, clock)[0], now=clock.now()),
+    "freezing a job": lambda store, clock, lease: store.control(
+        Freeze(), [add(store, clock)[0]], now=clock.now()
+    ),
 }
 
 
@@ -260,9 +262,9 @@ def test_unsupported_operation_is_rejected_and_changes_nothing(
 
 def test_cancelled_job_cannot_be_retried(strict: Strict, clock: SimClock) -> None:
     [job_id] = add(strict.store, clock)
-    strict.store.request_cancel(job_id, reason="", now=clock.now())
+    strict.store.control(Cancel(reason=""), [job_id], now=clock.now())
     with pytest.raises(NotSupportedByProfile, match="retrying a cancelled job"):
-        strict.store.retry(job_id, now=clock.now())
+        strict.store.control(Retry(), [job_id], now=clock.now())
 
 
 def test_failed_job_cannot_be_dismissed_or_erased(strict: Strict, clock: SimClock) -> None:
@@ -279,8 +281,8 @@ def test_extended_job_is_read_only(strict: Strict, clock: SimClock) -> None:
     store = strict.reopen()
     assert store.get_job(extended).priority == -1
     with pytest.raises(NotSupportedByProfile, match="uses features of the 'belay' profile"):
-        store.request_cancel(extended, reason="", now=clock.now())
-    store.request_cancel(core, reason="", now=clock.now())
+        store.control(Cancel(reason=""), [extended], now=clock.now())
+    store.control(Cancel(reason=""), [core], now=clock.now())
     assert get_states(store, [extended, core]) == ["ready", "cancelled"]
 
 
@@ -294,7 +296,7 @@ def test_default_profile_writes_standard_records_for_core_jobs(tmp_path: Path, c
             store.ack(make_ack(job, Succeeded(b"[1]")), now=clock.now())
         add(store, clock, ready_at=clock.now() + LEASE_TTL)
         [cancelled] = add(store, clock)
-        store.request_cancel(cancelled, reason="cancelled", now=clock.now())
+        store.control(Cancel(reason="cancelled"), [cancelled], now=clock.now())
     assert reference_codec.read_record_types(root) == CORE
 
 

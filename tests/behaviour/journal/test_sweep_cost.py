@@ -16,7 +16,6 @@ from django_belay.records.compensations import DECLARED
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.messages import Inbox
 from django_belay.storage.base import NewStep
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.journal.state.projection import Table
 from django_belay.storage.journal.store import sweep_index
 from django_belay.storage.journal.store.store import JournalStore
@@ -154,16 +153,3 @@ def test_next_owner_finds_the_work_that_was_left(journal_store, clock):
     reopened = JournalStore(store.journal, now=clock.now())
     assert [found.id for found in reopened.find_needing_cleanup(since=EPOCH, limit=5)] == [saga.id]
     assert reopened.resettle_messages(now=clock.now()) == 1
-
-
-def test_older_owner_lists_no_kinds(remote_store, clock, monkeypatch):
-    add(remote_store, clock)
-    assert remote_store.list_queue_kinds() == [("default", "k")]
-    monkeypatch.delitem(dispatcher.OPERATIONS, "list_queue_kinds")
-    assert remote_store.list_queue_kinds() is None
-
-
-def test_older_owner_lists_used_queues(remote_store, clock, monkeypatch):
-    add(remote_store, clock)
-    monkeypatch.delitem(dispatcher.OPERATIONS, "list_used_queues")
-    assert remote_store.list_used_queues() == ["default"]

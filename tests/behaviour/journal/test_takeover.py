@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL, State
@@ -131,7 +132,7 @@ def test_retry_does_not_restore_pruned_relatives(
         elif compaction == "aborted":
             with pytest.raises(RuntimeError, match="aborted"):
                 run_compaction(store, clock, abort)
-        assert store.retry(parent.id, now=clock.now()).state == "ready"
+        assert store.control(Retry(), [parent.id], now=clock.now())[0].state == "ready"
     with closing(own_journal()) as store:
         store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [parent.id]
@@ -158,10 +159,10 @@ def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
 
         def retry_parent(done: int) -> None:
             if not retried:
-                retried.append(store.retry(parent.id, now=clock.now()).job_id)
+                retried.append(store.control(Retry(), [parent.id], now=clock.now())[0].job_id)
 
         run_compaction(store, clock, retry_parent)
-        store.retry(member.id, now=clock.now())
+        store.control(Retry(), [member.id], now=clock.now())
     with closing(own_journal()) as store:
         store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert sorted(job.id for job in store.list_jobs(JobFilter(), limit=9)) == [parent.id, member.id]

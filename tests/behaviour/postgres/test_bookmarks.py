@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_belay.contract import admission
-from django_belay.contract.admission import Limits, Rate, WindowUsage
+from django_belay.contract.admission import Limits, Rate, WindowUsage, window_start
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Succeeded
 from django_belay.records.slices import Slices
@@ -124,7 +124,9 @@ def test_claims_follow_the_rules_of_the_contract(request, worker, connection, cl
         if rng.random() < 0.2:
             add(0)
         if rng.random() < 0.1:
-            worker.store.debit_rate(f"queue:{QUEUE}", amount=rng.randint(-30, 9), period_s=3, now=clock.now())
+            worker.store.debit_counters(
+                [(f"queue:{QUEUE}", window_start(clock.now(), 3), rng.randint(-30, 9))], now=clock.now()
+            )
         if limits and rng.random() < 0.3:
             is_due = bool(expect(connection, 1, None, [], clock.now()))
             assert worker.call(limited=[QUEUE]).claimable == (QUEUE,) * is_due

@@ -10,7 +10,6 @@ from django_belay.contract.outcome import Cancelled, Failed, Succeeded
 from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import DECLARED
 from django_belay.storage.base import NewStep
-from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import ack_job, add_running
 
 FAILED, CANCELLED = Failed(error={"error": "declined"}), Cancelled(reason="enough")
@@ -99,11 +98,3 @@ def test_higher_shared_budget_does_not_retry_an_undone_child(store, clock):
     ids = [add_finished(store, clock, stopped, name, parent_id=parent.id) for name in (UNDONE, DECLARED)]
     store.control(Retry(tokens=9), [parent.id], now=clock.now())
     assert [store.get_job(pk).state for pk in ids] == ["failed", "ready"]
-
-
-def test_older_owner(remote_store, clock, monkeypatch):
-    monkeypatch.delitem(dispatcher.OPERATIONS, "find_aborted")
-    add_finished(remote_store, clock, FAILED, NEEDED, DECLARED)
-    add_finished(remote_store, clock, CANCELLED, DECLARED)
-    replayed = add_finished(remote_store, clock, CANCELLED, NEEDED)
-    assert find(remote_store, clock, limit=1) == [replayed]  # An older client gets the same response.

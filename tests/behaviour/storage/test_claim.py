@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition, Rate, window_start
 from django_belay.contract.job import Job, NewJob
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Claimed, Demand, JobFilter, NewStep, Storage
@@ -376,7 +376,7 @@ def test_rate_counter_is_clamped_to_32_bits(
         (-(2**40), -(2**31 - 1)),
         (7, -(2**31) + 8),
     ):
-        store.debit_rate("queue:q", amount=amount, period_s=60, now=clock.now())
+        store.debit_counters([("queue:q", window_start(clock.now(), 60), amount)], now=clock.now())
         assert connection.execute("SELECT count FROM belay_rate").fetchall() == [(count,)]
 
 
@@ -384,7 +384,7 @@ def test_negative_debit_restores_rate_capacity(store: Storage, clock: SimClock) 
     insert(store, clock, 10)
     limits = Limits(rate=Rate(allowed=4, period_s=60, estimate=4))
     assert len(claim_limited(store, clock, limits)) == 1
-    store.debit_rate("queue:q", amount=-4, period_s=60, now=clock.now())
+    store.debit_counters([("queue:q", window_start(clock.now(), 60), -4)], now=clock.now())
     assert len(claim_limited(store, clock, limits)) == 1
 
 

@@ -12,8 +12,6 @@ import pytest
 from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import NewJob
-from django_belay.exceptions import Contended
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.store import PostgresStore
 from tests.behaviour.operations import ack_job, make_awaiting
@@ -160,15 +158,3 @@ def test_claims_with_and_without_turns_can_alternate(queue):
         "aaa",
         "aab",
     ]
-
-
-def test_older_journal_owner_keeps_claim_order_and_never_exceeds_a_total(
-    remote_store, clock, monkeypatch, caplog
-):
-    queue = Queue(remote_store, clock)
-    queue.add("aaaaab")
-    monkeypatch.delitem(dispatcher.OPERATIONS, "claim_shared")
-    assert queue.start(4) == "aaaa"
-    assert "do not take turns" in caplog.text
-    with pytest.raises(Contended):
-        queue.claim(1, total_limit=4)

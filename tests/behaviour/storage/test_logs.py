@@ -6,7 +6,6 @@ from unittest import mock
 
 from django_belay.contract.job import Lease
 from django_belay.records.job_log import MAX_BYTES
-from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import ack_job, add_running
 
 
@@ -31,15 +30,6 @@ def test_logs_keep_every_character(store, clock):
     jobs = add_running(store, clock, len(payloads))
     store.put_logs([Lease.from_job(job) for job in jobs], payloads, now=clock.now())
     assert store.get_logs([job.id for job in jobs]) == payloads
-
-
-def test_older_owner_only_reads_logs(remote_store, clock, monkeypatch):
-    [job] = add_running(remote_store, clock)
-    remote_store.put_logs([Lease.from_job(job)], [1], now=clock.now())
-    for name in ("get_logs", "put_logs"):
-        monkeypatch.delitem(dispatcher.OPERATIONS, name)
-    assert remote_store.put_logs([Lease.from_job(job)], [2], now=clock.now()) == []
-    assert remote_store.get_logs([job.id]) == [1]
 
 
 def test_locked_job_does_not_delay_the_others(store, clock, connection):

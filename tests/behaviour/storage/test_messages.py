@@ -17,7 +17,6 @@ from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base import Applied, NewStep, Stale, Storage
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, claim_one
@@ -197,19 +196,6 @@ def test_erasing_waits_for_the_last_link(store: Storage, clock: SimClock, key: d
     store.control(Erase(), [second.id], now=clock.now())
     assert unread(store) == []
     assert not any(signal.payload for signal in store.list_signals(RECEIPT_SCOPE))
-
-
-def test_sweeper_works_with_an_older_owner(
-    remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
-    del dispatcher.OPERATIONS["resettle_messages"], dispatcher.OPERATIONS["resettle_debounced"]
-    del dispatcher.OPERATIONS["find_held_keys"], dispatcher.OPERATIONS["find_last_job"]
-    assert remote_store.find_last_job(ANYONE) is None
-    remote_store.insert_jobs([NewJob(kind="k", unique_key="held", unique_mode="always")], now=clock.now())
-    assert remote_store.find_held_keys(["free", "held"]) == ["held"]
-    assert remote_store.resettle_lines(now=clock.now()) == 0
-    assert remote_store.resettle_messages(now=clock.now()) == 0
 
 
 def test_message_for_an_unfinished_job_needs_no_transaction_to_start_one(

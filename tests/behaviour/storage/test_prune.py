@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.actions import Retry
-from django_belay.contract.admission import Limits, Rate
+from django_belay.contract.admission import Limits, Rate, window_start
 from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
@@ -352,7 +352,7 @@ def test_old_rate_windows_are_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     for pause in (2 * DAY, timedelta(minutes=1), timedelta(0)):
-        store.debit_rate("queue:q", amount=1, period_s=60, now=clock.now())
+        store.debit_counters([("queue:q", window_start(clock.now(), 60), 1)], now=clock.now())
         clock.advance(pause)
     assert store.prune_rate(older_than=clock.now() - DAY) == 1
     assert connection.execute("SELECT count(*) FROM belay_rate").fetchone() == (2,)

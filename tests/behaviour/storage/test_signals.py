@@ -16,7 +16,6 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Applied, ClaimRound, Demand, Storage
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
@@ -53,14 +52,6 @@ def test_clear_read_signal_keeps_newer_signal(store: Storage, clock: SimClock) -
     assert store.clear_signal_in_run(lease, "s", "go", sent_at=second.inserted_at, step="b", now=now) is True
     assert store.list_signals("s") == []
     assert [step.value for step in store.get_steps(lease.job_id)] == [b"false", b"true"]
-
-
-def test_clear_read_signal_with_older_owner(
-    remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
-    del dispatcher.OPERATIONS["clear_read_signal"]
-    test_clear_read_signal_keeps_newer_signal(remote_store, clock)
 
 
 def test_find_signal_uses_first_matching_scope(store: Storage, clock: SimClock) -> None:

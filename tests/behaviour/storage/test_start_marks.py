@@ -7,7 +7,6 @@ import pytest
 
 from django_belay.contract.job import Lease
 from django_belay.exceptions import Contended
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres import coalescing
 from django_belay.storage.postgres.store import PostgresStore
 from tests.behaviour.concurrency import map_concurrently
@@ -34,11 +33,6 @@ def check_marks(store, clock):
 
 def test_mark_needs_the_lease_and_no_signal(store, clock):
     check_marks(store, clock)
-
-
-def test_older_owner_gives_the_same_results(remote_store, clock, monkeypatch):
-    monkeypatch.delitem(dispatcher.OPERATIONS, "mark_start")
-    check_marks(remote_store, clock)
 
 
 def test_job_that_is_being_reclaimed_is_not_marked(store, clock, connection):

@@ -9,11 +9,9 @@ from unittest import mock
 import pytest
 
 from django_belay._compat.psycopg import BoundedConnection
-from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Rate
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
-from tests.behaviour.workbench import Workbench
 
 LIMIT = StepLimit(name="crm", allowed=2, period_s=10, key_hash=hash_key(""))
 BOTH = StepLimit.from_rates("crm", [LIMIT.rate, Rate(allowed=5, period_s=3600)], LIMIT.key_hash)
@@ -99,20 +97,6 @@ def test_pause_applies_to_one_limit_and_key(store, clock):
         assert take(store, clock, limit=other) is None
     clock.set(until)
     assert take(store, clock) is None
-
-
-def test_journal_still_books_times_for_older_workers(journal_store, clock):
-    store = journal_store
-    now, ids = clock.now(), [Workbench(store, clock).add() for _ in range(3)]
-    ticket = make_ticket(0, now)
-    assert [take(store, clock, ticket, 60) for _ in range(3)][-1]
-
-    def book(job_id):
-        return store.book_turn(LIMIT, ticket, job_id, earliest=now + SECOND, length=5 * SECOND, now=now) - now
-
-    assert (book(ids[0]), book(ids[1]), take(store, clock).ahead) == (SECOND, 6 * SECOND, 0)
-    store.control(Cancel(), ids[:2], now=now)
-    assert book(ids[2]) == SECOND
 
 
 def test_ticket_is_pruned_only_after_it_has_expired(store, clock):

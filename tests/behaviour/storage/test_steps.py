@@ -13,7 +13,6 @@ import pytest
 from django_belay.contract.job import Lease
 from django_belay.exceptions import ConfigurationError, JobNotFound, StorageError
 from django_belay.storage.base import NewStep, StepWritten, Storage
-from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
@@ -143,13 +142,6 @@ def check_outlines(store: Storage, clock: SimClock) -> None:
 
 def test_get_outlines_has_only_reserved_values(store: Storage, clock: SimClock) -> None:
     check_outlines(store, clock)
-
-
-def test_get_outlines_works_with_an_older_owner(
-    remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delitem(dispatcher.OPERATIONS, "get_outlines")
-    check_outlines(remote_store, clock)
 
 
 @pytest.mark.usefixtures("one_owner")

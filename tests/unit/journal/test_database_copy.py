@@ -332,12 +332,3 @@ def test_backup_of_1_3_is_restored(site, run_1_3, definition):
     code, report = run_json(*RESTORE)
     assert (code, count("db"), read_mode("db")) == (0, 1, 0o600)
     assert "lists no database" in report["hint"]
-
-
-@pytest.mark.slow
-@pytest.mark.full
-def test_backup_is_restored_after_a_downgrade(site, run_1_3):
-    run(*BACKUP)
-    move_aside(site)
-    run_1_3(*RESTORE)
-    assert count("db") == 1

@@ -311,7 +311,7 @@ class Throttle:
         with self._job_run.run.engine():
             if usage.until is None or usage.until <= earliest:
                 fallback = FIRST_FALLBACK if now - since < FIRST_FALLBACK else LATER_FALLBACK
-                until = self._book(earliest, units) or (earliest if is_next else earliest + fallback)
+                until = earliest if is_next else earliest + fallback
                 usage.until = from_ms(to_ms(until))
                 self._record_wait(since, usage.until)
             if self._job_run.root.live_tasks:  # Joining the line would delete the ticket too late.
@@ -369,24 +369,14 @@ class Throttle:
         )
         return step_lines.get_waiter_name(group, since, job.id)
 
-    def _book(self, room_at: datetime, units: int) -> datetime | None:
-        """Book and return a fixed time for the job, if the journal's owner is too old to have lines."""
-        limit, storage = self._limit, self._services.storage
-        book = partial(
-            storage.book_without_line, earliest=room_at, length=limit.cycle * units / limit.allowed
-        )
-        return self._job_run.write(book, limit, self._ticket, self._job.id)
-
     def _record_wait(self, since: datetime, until: datetime) -> None:
         steps, number = self._job_run.steps, 1
         while f"{THROTTLED}{self._call}:{number}" in steps.history.steps:
             number += 1
-        # A worker of 1.2 reads all but "since", and books a new time because it does not know the booking.
         record = {
             "rate": self._limit.name,
             "booking": self._limit.identity,
             "call": self._call,
-            "ticket": None,
             "since": to_ms(since),
             "until": to_ms(until),
         }

@@ -138,7 +138,7 @@ def backup(
             raise journal_error("changed_view", "source_changed", path=source)
         content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
         if companion is not None:
-            # 1.3 rejects a catalog with a new key. Neither it nor Tay reads the value of this existing one.
+            # The catalog's keys are fixed, and Tay doesn't read the value of this one.
             content["source_rpo"] = {"database": asdict(companion.publish())}
         data = (json.dumps(content, sort_keys=True, separators=(",", ":")) + "\n").encode()
         with disk.wrap_os_errors(catalog):

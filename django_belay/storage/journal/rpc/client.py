@@ -34,16 +34,14 @@ from django_belay.storage.base import (
     Listener,
     Renewal,
 )
-from django_belay.storage.base.declarations import NO_FALLBACK
-from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
 
-from .connection import ClientSession, Connect, SessionPool, UnknownOperation
+from .connection import ClientSession, Connect, SessionPool
 from .frames import TooMuch
 from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .listener import RemoteListener
-from .operations import METHODS, prepare_call
+from .operations import OPERATIONS, prepare_call
 
 _MARKER: Final = struct.Struct(">Q")
 
@@ -77,24 +75,19 @@ class _Forwarder(JournalOperations):
     """
 
 
-def _forward(method: Callable[..., Any], fallback: object) -> Callable[..., Any]:
+def _forward(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def forward(self: RemoteStore, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return self._call(method, *args, **kwargs)
-        except UnknownOperation:
-            if fallback is NO_FALLBACK:
-                raise
-            return copy(fallback)  # The caller may change a list.
+        return self._call(method, *args, **kwargs)
 
     return forward
 
 
-for _name, _operation in METHODS.items():
-    setattr(_Forwarder, _name, _forward(getattr(JournalOperations, _name), _operation.fallback))
+for _name in OPERATIONS:
+    setattr(_Forwarder, _name, _forward(getattr(JournalOperations, _name)))
 
 
-class RemoteStore(OlderOwnerFallbacks, _Forwarder):
+class RemoteStore(_Forwarder):
     """A :class:`~django_belay.storage.base.Storage` that forwards calls to the journal owner over a socket.
 
     Thread-safe and fork-safe.
@@ -134,7 +127,6 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
 
     def _send_held_leases(self, session: ClientSession) -> None:
         """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
-        self._forget_owner_version()
         leases = self._held_leases.all()
         if leases:
             session.call(*prepare_call(JournalOperations.adopt_leases, leases), self._pool.timeout_s)

@@ -19,8 +19,6 @@ from functools import cache, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
-from django_belay.contract.outcome import Awaiting
-from django_belay.storage.journal.legacy.fields import decode_wait, encode_wait
 from django_belay.storage.journal.store.layouts import Layout, get_default, get_layout
 
 Convert: TypeAlias = Callable[[Any], Any]
@@ -226,7 +224,14 @@ def _dataclass_codec(cls: type, trusted: bool) -> Codec:
     hints = get_type_hints(cls)
     layout = get_layout(cls)
     names = layout.names
-    codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
+    # A class may have a tuple of its own instances, as a wait for several signals does.
+    own = Codec(lambda value: codec.to_json(value), lambda data: codec.from_json(data))
+    codecs = [
+        _list_codec(own, tuple)
+        if (get_origin(hints[field]), get_args(hints[field])) == (tuple, (cls, ...))
+        else build_codec(hints[field], where=f"{name}.{field}", trusted=trusted)
+        for field in names
+    ]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [
         (index, codec.decode) for index, codec in enumerate(codecs) if codec.decode and not codec.plain
@@ -264,11 +269,9 @@ def _dataclass_codec(cls: type, trusted: bool) -> Codec:
             data[index] = convert(data[index])
         return make(data)
 
-    codec = Codec(encode, decode_trusted if trusted else decode)
+    codec: Codec = Codec(encode, decode_trusted if trusted else decode)
     if layout.added:
         codec = _omit_added_defaults(codec, layout, dict(zip(names, codecs, strict=True)))
-    if cls is Awaiting:
-        return Codec(partial(encode_wait, codec.to_json), partial(decode_wait, codec.from_json, DecodeError))
     return codec
 
 

@@ -31,10 +31,6 @@ class ConnectionLost(Exception):
     """The connection was lost. The journal owner may or may not have executed the request."""
 
 
-class UnknownOperation(StorageError):
-    """The journal owner runs an older version that doesn't have the requested operation."""
-
-
 class Connection:
     """A connection to the journal owner that has completed the handshake.
 
@@ -145,9 +141,9 @@ class ClientSession:
         except (Unavailable, TooMuch) as error:
             # Only this method knows whether an earlier owner received the request.
             if not self._was_sent:
-                error.args = (f"{error} The {operation.method}() request was not sent.",)
+                error.args = (f"{error} The {operation.name}() request was not sent.",)
             elif not operation.is_read_only:
-                error.args = (f"{error} The {operation.method}() request may or may not have been applied.",)
+                error.args = (f"{error} The {operation.name}() request may or may not have been applied.",)
             raise
         return self._decode_response(operation, response)
 
@@ -166,12 +162,12 @@ class ClientSession:
                 if time.monotonic() >= deadline:
                     raise Unavailable(pool.describe(f"could not be reached: {lost}", UNRESPONSIVE)) from lost
             except TimeoutError as error:
-                finding = f"did not respond to {operation.method}() within {timeout_s:.3g} s"
+                finding = f"did not respond to {operation.name}() within {timeout_s:.3g} s"
                 raise Unavailable(pool.describe(finding, UNRESPONSIVE)) from error
             content[3] = True
 
     def _decode_response(self, operation: Operation, response: Any) -> Any:
-        describe, method = self._pool.describe, operation.method
+        describe, method = self._pool.describe, operation.name
         match response:
             case [int(number), 0, result] if number == self._request_number:
                 try:
@@ -183,9 +179,6 @@ class ClientSession:
                 raise decode_error(failure, describe(f"sent an unknown error for {method}()", _RESTART))
             case {"refused": str(reason)}:
                 self.close()
-                if reason.startswith(("unknown operation", "no operation is called")):
-                    finding = f"runs an older version of django_belay that does not support {method}()"
-                    raise UnknownOperation(describe(finding, "Restart it with this version."))
                 raise StorageError(describe(f"rejected {method}(): {reason}", _RESTART))
         self.close()
         raise StorageError(describe(f"sent a response that does not match the {method}() request", _RESTART))
@@ -244,7 +237,7 @@ class SessionPool:
         slots = self._slots
         if not slots.acquire(timeout=timeout_s):
             finding = f"kept all {self._max_size} connections of this process busy for {timeout_s:.3g} s"
-            advice = f"{UNRESPONSIVE} The {operation.method}() request was not sent."
+            advice = f"{UNRESPONSIVE} The {operation.name}() request was not sent."
             raise Unavailable(self.describe(finding, advice)) from TimeoutError()
         try:
             session = self._acquire()
@@ -266,7 +259,7 @@ class SessionPool:
 
     def _get_timeout(self, operation: Operation, deadline: float) -> float:
         if (left_s := deadline - time.monotonic()) <= 0:
-            advice = f"The {operation.method}() request was not sent."
+            advice = f"The {operation.name}() request was not sent."
             raise Unavailable(self.describe("is responding too slowly", advice))
         return min(self.timeout_s, left_s)
 

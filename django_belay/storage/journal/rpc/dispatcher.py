@@ -75,9 +75,7 @@ class Dispatcher:
             response = self._apply(client, request)
             if not request.operation.is_read_only:
                 self._remember(client, request.number, response)
-        subject = (
-            f"The response to {request.operation.method}() from the journal at {self._store.journal.path}"
-        )
+        subject = f"The response to {request.operation.name}() from the journal at {self._store.journal.path}"
         try:
             return encode_frame([request.number, *response], limit=RESPONSE_BYTES, subject=subject)
         except StorageError as error:
@@ -104,10 +102,10 @@ class Dispatcher:
         if not operation.is_repeatable:
             self._store.call = Call(client, request.number, request.is_resent)
         try:
-            result = getattr(self._store, operation.method)(**request.arguments)
+            result = getattr(self._store, operation.name)(**request.arguments)
         except Exception as error:
             if not isinstance(error, StorageError):
-                logger.debug("Journal operation %s() failed.", operation.method, exc_info=True)
+                logger.debug("Journal operation %s() failed.", operation.name, exc_info=True)
             return [FAILED, encode_error(error)]
         finally:
             self._store.call = None

@@ -15,17 +15,23 @@ from django_belay.storage.journal.store.memory import Profile
 
 from .trust import is_trusted
 
-#: Changing this would reject every released process. To extend the format, add an operation, or append an
-#: optional field after the "+" in ``store/layouts.py``.
-PROTOCOL: Final = 4
+#: A client and an owner must run the same version, so the operations may change freely while this stays the same.
+#: Releases before 2.0 compare only this number, which is 4 or less for them.
+PROTOCOL: Final = 5
 
 Role = Literal["calls", "hints"]
 
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
+#: How the owner of every release begins its refusal of another version.
+_OTHER_VERSION: Final = re.compile(r"the client \(version ")
 #: File descriptors reserved for segments, the inspection index and compaction.
 _SPARE_FILES: Final = 64
 #: Connections reserved for clients that have yet to send their handshake.
 _SPARE_CONNECTIONS: Final = 64
+_SAME_VERSION: Final = (
+    "Stop every process that uses the journal, including its owner, and then start them all with the same version "
+    "of django-belay."
+)
 _EFFECTS: Final = {
     "write": "confirms writes before they are synced to disk",
     "belay": "writes records that other Store-v2 readers reject",
@@ -35,6 +41,10 @@ _EFFECTS: Final = {
 
 class ConnectionRejected(Exception):
     """One side rejected the connection. The message gives the reason."""
+
+
+class VersionMismatch(ConnectionRejected):
+    """The client and the owner run different versions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +82,7 @@ def build_hello(client: str, role: Role, write_settings: WriteSettings) -> dict[
 
 def parse_hello(data: Any) -> Hello:
     """Parse a client's first frame, or raise :class:`ConnectionRejected`."""
-    _check_protocol(data, peer="client")
+    _check_version(data, peer="client")
     match data:
         case {
             "client": str(client),
@@ -96,21 +106,24 @@ def build_welcome(*, store: str, epoch: str) -> dict[str, Any]:
 def parse_welcome(data: Any) -> tuple[str, str]:
     """Return the store ID and the epoch from the owner's first frame, or raise :class:`ConnectionRejected`."""
     if isinstance(data, dict) and isinstance(data.get("refused"), str):
+        reason, _, _ = data["refused"].partition(". ")
+        if _OTHER_VERSION.match(reason):
+            raise VersionMismatch(f"{reason}. {_SAME_VERSION}")
         raise ConnectionRejected(data["refused"])
-    _check_protocol(data, peer="owner")
+    _check_version(data, peer="owner")
     match data:
         case {"store": str(store), "epoch": str(epoch)}:
             return store, epoch
     raise ConnectionRejected("the owner's handshake must contain a store ID and an epoch")
 
 
-def _check_protocol(data: Any, *, peer: str) -> None:
-    protocol = data.get("belay") if isinstance(data, dict) else None
-    if protocol != PROTOCOL:
-        version = data.get("version") if isinstance(data, dict) else None
-        raise ConnectionRejected(
-            f"the {peer} (version {version!r:.40}) uses protocol {protocol!r:.40}, but version {__version__} "
-            f"requires protocol {PROTOCOL}. Run the same version in all processes that share the journal."
+def _check_version(data: Any, *, peer: str) -> None:
+    protocol, version = (data.get("belay"), data.get("version")) if isinstance(data, dict) else (None, None)
+    if (protocol, version) != (PROTOCOL, __version__):
+        own = "owner" if peer == "client" else "client"
+        raise VersionMismatch(
+            f"the {peer} (version {version!r:.40}) uses protocol {protocol!r:.40}, but the {own} requires version "
+            f"{__version__!r} and protocol {PROTOCOL}. {_SAME_VERSION}"
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, get_type_hints
 
 from django_belay.contract.notification import Notification
@@ -31,36 +31,30 @@ class Operation:
     """An RPC operation, with the codecs for its arguments and result.
 
     Attributes:
-        name: The name that is sent on the wire.
-        method: The name of the ``JournalStore`` method that implements the operation.
+        name: The name of the ``JournalStore`` method that implements the operation.
         is_repeatable: Whether a new owner can safely execute it again without the previous response.
-        added: A parameter that this operation lacks, and the newer operation that has it.
-        fallback: The result if the owner lacks the operation, or ``NO_FALLBACK``.
     """
 
     name: str
-    method: str
     parameters: tuple[Parameter, ...]
     result_codec: Codec
     is_read_only: bool
     is_repeatable: bool
-    fallback: object
-    added: tuple[str, Operation] | None = None
 
     def encode_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
         """Encode a call's arguments in parameter order. Raise ``TypeError`` if they don't match."""
         arguments = dict(zip((parameter.name for parameter in self.parameters), args, strict=False))
         if len(args) > len(self.parameters) or arguments.keys() & kwargs.keys():
-            raise TypeError(f"{self.method}() got too many arguments.")
+            raise TypeError(f"{self.name}() got too many arguments.")
         arguments.update(kwargs)
         encoded = []
         for parameter in self.parameters:
             value = arguments.pop(parameter.name, parameter.default)
             if value is inspect.Parameter.empty:
-                raise TypeError(f"{self.method}() is missing the required argument {parameter.name!r}.")
+                raise TypeError(f"{self.name}() is missing the required argument {parameter.name!r}.")
             encoded.append(parameter.codec.to_json(value))
         if arguments:
-            raise TypeError(f"{self.method}() got an unexpected keyword argument {sorted(arguments)[0]!r}.")
+            raise TypeError(f"{self.name}() got an unexpected keyword argument {sorted(arguments)[0]!r}.")
         return encoded
 
     def decode_call(self, encoded: Any) -> dict[str, Any]:
@@ -73,6 +67,8 @@ class Operation:
                 arguments[parameter.name] = parameter.codec.from_json(value)
             except DecodeError as error:
                 raise DecodeError(f"{self.name}: invalid argument {parameter.name!r}: {error}") from None
+            except RecursionError:
+                raise DecodeError(f"{self.name}: argument {parameter.name!r} is nested too deeply") from None
         return arguments
 
 
@@ -96,42 +92,25 @@ def _build_operation(method: Callable[..., Any], declaration: Declaration) -> Op
         for param in inspect.signature(method).parameters.values()
         if param.name not in ("self", "txn")  # The store supplies the transaction.
     )
-    operation = Operation(
-        name=declaration.wire_name or method.__name__,
-        method=method.__name__,
+    return Operation(
+        name=method.__name__,
         parameters=parameters,
         result_codec=build_codec(hints["return"], where=where, trusted=True),
         is_read_only=declaration.is_read_only,
         is_repeatable=declaration.is_repeatable,
-        fallback=declaration.fallback,
     )
-    if declaration.added is None:
-        return operation
-    added, wire_name = declaration.added
-    older = tuple(parameter for parameter in parameters if parameter.name != added)
-    return replace(operation, parameters=older, added=(added, replace(operation, name=wire_name)))
 
 
-#: The operations by the name of their method.
-METHODS: Final = {
+#: The allow-list: all operations by name.
+OPERATIONS: Final = {
     method.__name__: _build_operation(method, declaration)
     for method, declaration in _find_declarations()
     if not declaration.is_local
 }
-#: The allow-list: all operations by wire name.
-OPERATIONS: Final = {
-    operation.name: operation
-    for operation in (*METHODS.values(), *(older.added[1] for older in METHODS.values() if older.added))
-}
+METHODS: Final = OPERATIONS
 
 
 def prepare_call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Operation, list[Any]]:
     """Return the operation and the encoded arguments to send for a call of a ``JournalStore`` method."""
-    operation = METHODS[method.__name__]
-    if operation.added is not None:
-        added, newer = operation.added
-        if kwargs.get(added):
-            operation = newer
-        else:
-            kwargs.pop(added, None)
+    operation = OPERATIONS[method.__name__]
     return operation, operation.encode_call(args, kwargs)

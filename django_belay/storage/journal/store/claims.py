@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
@@ -219,28 +219,6 @@ class ClaimOperations(Operations):
                     add_to_counter(txn, bucket, window, count * rate.estimate)
         return jobs
 
-    @write(repeatable=True)
-    def claim_sliced(
-        self, round_: ClaimRound, wanted: LimitedDemand, *, per_key: bool, now: datetime
-    ) -> list[Job]:
-        """Claim under a strict rate limit, which older owners and the RPC form of ``Rate`` do not know."""
-        assert wanted.limits.rate is not None
-        limits = replace(wanted.limits, rate=replace(wanted.limits.rate, strict=True, per_key=per_key))
-        return self.claim_limited(
-            round_, demand=wanted.demand, limits=limits, local_limit=wanted.local_limit, now=now
-        )
-
-    @write(repeatable=True)
-    def claim_shared(
-        self, round_: ClaimRound, wanted: LimitedDemand, *, strict: bool, per_key: bool, now: datetime
-    ) -> list[Job]:
-        """Claim from a queue with ``fair`` or ``total_limit``, which older owners do not know."""
-        if strict:
-            return self.claim_sliced(round_, wanted, per_key=per_key, now=now)
-        return self.claim_limited(
-            round_, demand=wanted.demand, limits=wanted.limits, local_limit=wanted.local_limit, now=now
-        )
-
     @locked
     def find_first_priority(self, txn: Transaction, queue: str, *, now: datetime) -> int | None:
         ready = txn.indexes.ready_queues.get(queue)
@@ -313,7 +291,7 @@ class ClaimOperations(Operations):
     def _rescue(
         self, expired: Sequence[Expired], rescue: Rescue, *, now: datetime, limit: int
     ) -> tuple[list[Reclaimed], list[Expired]]:
-        """Store the acks of ``rescue``, which an owner of 1.3 accepts too. Return their results and the other jobs."""
+        """Store the acks of ``rescue``. Return their results and the other jobs."""
         rescued: list[Reclaimed] = []
         others = []
         for lease in expired:

@@ -34,8 +34,7 @@ from django_belay.records.reserved import (
 )
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.records.step_lines import is_same_time
-from django_belay.storage.base.control import Controlled
-from django_belay.storage.journal.legacy.actions import ReleasedActions
+from django_belay.storage.base.control import Controlled, ControlStorage
 
 from . import transitions
 from .erasure import erase
@@ -48,12 +47,11 @@ from .timestamps import to_datetime
 from .transaction import Transaction
 
 
-class ControlOperations(Operations, ReleasedActions):
+class ControlOperations(Operations, ControlStorage):
     """The journal's implementation of :class:`~django_belay.storage.base.control.ControlStorage`."""
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        # Each result is stored in case the request is resent, possibly to an owner of an older version.
-        # Those versions store a list for a cancellation or a retry without a budget, and otherwise one result.
+        # The results of each transaction are stored with it, in case the request is resent.
         results: list[Controlled] = []
         if action.is_grouped:
             results += self._apply(action.name, now, partial(apply_action, action, job_ids))

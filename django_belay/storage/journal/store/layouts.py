@@ -1,8 +1,8 @@
-"""The positions of dataclass fields in outbox rows, stored responses and RPC calls.
+"""The positions of dataclass fields in outbox rows and stored responses.
 
 An encoded value is a list in the order given here, whatever the order in its class. Fields that were added later
-are left off the end while they have their defaults. Old rows therefore stay readable, and an earlier release can
-read every value that doesn't use a newer field.
+are left off the end while they have their defaults, which is also how older rows look. A class that is only sent in
+RPC calls isn't listed, because both ends of a call run the same version.
 """
 
 from __future__ import annotations
@@ -10,8 +10,6 @@ from __future__ import annotations
 from dataclasses import MISSING, Field, fields
 from functools import cache
 from typing import Any, Final, NamedTuple
-
-from django_belay.storage.journal.legacy.fields import SENT_SEPARATELY
 
 #: The original fields of each class and, after "+", the added ones. Only append, and only after "+".
 #: The keys are names because some of the classes' modules import this one.
@@ -50,51 +48,6 @@ ENCODED_FIELDS: Final = {
     "Sent": "inbox message_id inserted",
     "Stale": "job_id",
     "StepWritten": "value inserted status",
-    # Other arguments and results of RPC calls.
-    "Ack": "lease outcome enqueue",
-    "Awaiting": "scope name read_scopes deadline newer_than",
-    "Cancelled": "reason",
-    "ChildOutcome": "job_id kind state attempt max_attempts result errors",
-    "ClaimRound": "leased_by lease_until",
-    "Claimed": "jobs claimable",
-    "Continued": "result",
-    "CronRow": "name expression kind input opts paused timezone catch_up updated_at",
-    "Demand": "queue take",
-    "Ended": "job_id",
-    "Event": "job_id seq payload inserted_at",
-    "Expired": "job_id kind attempt",
-    "Failed": "error",
-    "Frozen": "error",
-    "Job": (
-        "id kind queue state input meta priority attempt max_attempts partition_key ready_at lease_until "
-        "leased_by await_scope await_name workflow_id wf_name wf_deps wf_ignore cron_name cron_slot "
-        "unique_key unique_mode parent_id budget_usd_micros budget_tokens spent_usd_micros spent_tokens "
-        "result errors cancel_requested inserted_at started_at finished_at"
-    ),
-    "JobFilter": "ids states queue kind workflow_id parent_id since before_id",
-    "Lease": "job_id attempt leased_by workflow_id parent_id",
-    "LimitedDemand": "demand limits local_limit",
-    "Limits": "global_limit rate partition + total_limit fair",
-    "MemberState": "job_id name state",
-    "NodeRow": "incarnation node started_at beat_at claimed_at facts",
-    "OutboxRow": "seq at previous_seq previous_at entry error",
-    "Partition": "column key",
-    "Poke": "queue",
-    "QueueRow": "name opts paused paused_nodes updated_at",
-    "QueueStats": "queue ready scheduled running awaiting held paused failed oldest_ready_at stopped_at",
-    "Rate": "allowed period_s estimate resource",
-    "Reclaimed": "job_id kind leased_by state",
-    "Refusal": "slices ahead paused_until + others",
-    "Renewal": "renewed lost",
-    "Retried": "ready_at error + adds_attempt",
-    "ScanResult": "jobs before_id",
-    "Signal": "scope name payload inserted_at",
-    "SingleRefusal": "slices ahead paused_until",
-    "Snoozed": "until",
-    "Step": "job_id seq name value usd_micros tokens inserted_at",
-    "StepLimit": "name allowed period_s key_hash + others",
-    "Succeeded": "result",
-    "Success": "job_id attempt leased_by result",
 }
 
 
@@ -117,16 +70,16 @@ class Layout(NamedTuple):
 @cache
 def get_layout(cls: type[Any]) -> Layout:
     """Return the layout of a dataclass."""
-    declared = {field.name: field for field in fields(cls) if (cls, field.name) not in SENT_SEPARATELY}
+    declared = {field.name: field for field in fields(cls)}
     if cls.__name__ not in ENCODED_FIELDS:
-        raise TypeError(f"Add {cls.__name__} to ENCODED_FIELDS in {__name__}.")
+        return Layout(tuple(declared), ())
     original, _, later = ENCODED_FIELDS[cls.__name__].partition("+")
     names = original.split() + later.split()
     names += [name for name in declared if name not in names]
     added = tuple(declared[name] for name in names[len(original.split()) :])
     for field in added:
         if get_default(field) is MISSING:
-            raise TypeError(f"{cls.__name__}.{field.name} needs a default, because earlier releases omit it.")
+            raise TypeError(f"{cls.__name__}.{field.name} needs a default, because stored values omit it.")
     return Layout(tuple(names), added)
 
 

@@ -46,7 +46,7 @@ from .transitions import signal_key, write_signal
 
 logger = get_logger("django_belay.journal")
 
-# The cursors are stored as a response that never expires, which earlier releases also keep.
+# The cursors are stored as a response that never expires.
 _CURSORS: Final = "outbox"
 _NEVER_MS: Final = 2**53
 #: The refusals after which a write is tried again, instead of being rejected.
@@ -73,8 +73,11 @@ class OutboxOperations(Operations):
     restored_at_ms = 0
 
     @write(repeatable=True)
-    def apply_entry(self, entry: Entry, *, is_late: bool, now: datetime) -> JSON:
-        """Apply a write unless it has been applied, and return its packed result.
+    def apply_direct(self, entry: Entry, *, is_late: bool, now: datetime) -> tuple[JSON, bool]:
+        """Apply a write unless it has been applied. Return its packed result and whether it needs a row.
+
+        A write that has changed anything needs one for a restored journal. This journal has its result, and so will
+        skip the row.
 
         Args:
             is_late: The call has already returned, with the IDs of its jobs.
@@ -88,15 +91,7 @@ class OutboxOperations(Operations):
             return responses.pack(result)
 
         self._release_keys(entry.write, now)
-        return self._write("write", now, apply)
-
-    @write(repeatable=True)
-    def apply_direct(self, entry: Entry, *, is_late: bool, now: datetime) -> tuple[JSON, bool]:
-        """Call ``apply_entry()``, and also return whether the write needs a row for a restored journal.
-
-        It does if it has changed anything. This journal then has its result, and so will skip the row.
-        """
-        result = self.apply_entry(entry, is_late=is_late, now=now)
+        result = self._write("write", now, apply)
         with self.journal.lock:
             return result, _was_applied(Transaction(self.memory, "read", now), entry)
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import datetime
 
 from django_belay.contract.admission import Rate
 from django_belay.records.slices import Slices
 from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_key, read_refusal, read_tickets
 from django_belay.storage.base import Demand
-from django_belay.storage.base.declarations import write
 
 from .claims import add_to_counter, build_rate_admission
 from .memory import rate_key
@@ -18,24 +16,8 @@ from .transaction import Transaction
 
 
 class RateOperations(Operations):
-    def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
-        return self.debit_if_room(queue, rate, key, strict=rate.strict, per_key=rate.per_key, now=now)
-
-    @write(repeatable=True, fallback=False)  # The job then parks, and its next claim is counted.
     @atomic("debit_rate")
-    def debit_if_room(
-        self,
-        txn: Transaction,
-        queue: str,
-        rate: Rate,
-        key: str,
-        *,
-        strict: bool,
-        per_key: bool,
-        now: datetime,
-    ) -> bool:
-        """The RPC form of :meth:`take_queue_units`. An encoded ``Rate`` has no flags."""
-        rate = replace(rate, strict=strict, per_key=per_key)
+    def take_queue_units(self, txn: Transaction, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
         get_room = build_rate_admission(txn, Demand(queue=queue, take=1), rate)
         if not get_room(key):
             return False

@@ -55,7 +55,7 @@ class ReadOperations(Operations):
             jobs = replace(jobs, before_id=page.before_id)
         return matches
 
-    @read(wire_name="look_at_jobs")
+    @read()
     @locked
     def scan_jobs(self, txn: Transaction, jobs: JobFilter, *, limit: int) -> ScanResult:
         """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
@@ -196,7 +196,7 @@ class ReadOperations(Operations):
         return sorted({queue for queue, _, _ in +txn.indexes.counts} | with_failures)
 
     @locked
-    def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]] | None:
+    def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]]:
         return sorted({(queue, kind) for queue, kind, _ in +txn.indexes.counts})
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:

@@ -30,18 +30,6 @@ from .transitions import change, signal_key, write_signal
 
 
 class StepLineOperations(Operations):
-    def book_without_line(
-        self,
-        limit: StepLimit,
-        ticket: int,
-        job_id: int,
-        *,
-        earliest: datetime,
-        length: timedelta,
-        now: datetime,
-    ) -> datetime | None:
-        return None
-
     @atomic("debit_rate")
     def join_step_line(
         self,

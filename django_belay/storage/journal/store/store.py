@@ -21,7 +21,6 @@ from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.declarations import read, write
 from django_belay.storage.journal.files.journal import Journal
-from django_belay.storage.journal.legacy.step_rates import ReleasedStepRates
 
 from . import lines, responses, transitions
 from .acks import AckOperations
@@ -53,7 +52,6 @@ class JournalOperations(
     ClaimOperations,
     ControlOperations,
     InsertOperations,
-    ReleasedStepRates,
     RateOperations,
     StepLineOperations,
     RuntimeOperations,

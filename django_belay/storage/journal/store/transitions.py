@@ -20,7 +20,6 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.validation import MAX_INT4
 from django_belay.records import cancel_requests, wait_record
 from django_belay.records.reserved import AWAIT, CANCEL_SIGNAL, SIGNAL_POKE, WAIT_LIST
-from django_belay.storage.journal.legacy.fields import build_wake_up
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
@@ -60,8 +59,7 @@ def change(txn: Transaction, row: Row, changes: Changes) -> None:
 
 
 def _store_wait(txn: Transaction, row: Row, wait: Awaiting) -> None:
-    fallback = build_wake_up(row["id"])
-    for scope, name, payload in (*wait_record.describe_wait(row["id"], row["workflow_id"], wait), fallback):
+    for scope, name, payload in wait_record.describe_wait(row["id"], row["workflow_id"], wait):
         stored = txn.table_row("signals", signal_key(scope, name))
         if stored is None or stored["payload"] != payload:
             write_signal(txn, scope, name, payload)
