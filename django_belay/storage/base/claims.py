@@ -158,8 +158,8 @@ class ClaimStorage(Protocol):
         Log and skip any job that cannot be reclaimed.
         """
 
-    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        """Add ``amount`` to a rate limit bucket's current window. A negative amount is a refund (§6)."""
-
     def debit_counters(self, debits: Sequence[tuple[str, int, int]], *, now: datetime) -> None:
-        """Atomically add to distinct rate limit counters, each given as its bucket, its window and an amount."""
+        """Atomically add to distinct rate limit counters, each given as its bucket, its window and an amount.
+
+        A negative amount is a refund (§6).
+        """

@@ -79,9 +79,6 @@ class ClaimMixin(BookmarkMixin):
         priority: int | None = self.session.run("find_first_priority", params)[0][0]
         return priority
 
-    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)
-
     def debit_counters(self, debits: Sequence[tuple[str, int, int]], *, now: datetime) -> None:
         buckets, windows, amounts = map(list, zip(*debits, strict=True))
         self.session.run("debit_counters", {"buckets": buckets, "windows": windows, "amounts": amounts})

@@ -19,7 +19,6 @@ from django_belay.contract.admission import (
     admit_under_global_limit,
     admit_under_rate,
     debit,
-    window_start,
 )
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
@@ -368,10 +367,6 @@ class ClaimOperations(Operations):
                     extra={"belay_job_id": row["id"], "belay_kind": row["kind"]},
                 )
         return None
-
-    @atomic("debit_rate")
-    def debit_rate(self, txn: Transaction, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        add_to_counter(txn, bucket, window_start(now, period_s), amount)
 
     @atomic("debit_rate")
     def debit_counters(
