@@ -110,6 +110,7 @@ class EarlierCalls:
         # From an index in ``_calls``, the first call that the run had not reached when it last looked.
         self._skips: dict[tuple[Kind, int], int] = {}
         self._marked: set[tuple[Kind, str]] = set()
+        self._postponed: set[str] = set()
 
     def ahead(
         self, *kinds: Kind, sequence: CallSequence | None = None, inside: str | None = None
@@ -148,6 +149,10 @@ class EarlierCalls:
         self._history.used.update([STARTED + name], (STARTED + outer.path for outer in sequence.chain()))
         self._marked.add((Kind.STEP, name))
 
+    def postpone(self, step: str) -> None:
+        """Note that a step must wait for its next attempt, so the run may end before the calls inside it."""
+        self._postponed.update(self._history.nested_in(step))
+
     def _iter_unreached(self, kind: Kind) -> Iterator[EarlierCall]:
         calls, skips, start = self.list_all(kind), self._skips, 0
         while True:
@@ -175,7 +180,7 @@ class EarlierCalls:
         """
         for call in self.ahead(Kind.STEP, Kind.CHILD, Kind.MESSAGE, inside=inside):
             is_excused = call.record in self._history.optional or STARTED + call.name in self._history.used
-            if not (is_excused or call.name.startswith(ignored)):
+            if not (is_excused or call.record in self._postponed or call.name.startswith(ignored)):
                 return call.name
         return None
 

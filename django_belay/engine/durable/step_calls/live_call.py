@@ -445,6 +445,7 @@ class LiveCall:
             self._calls.request_stop(suspension(backoff.until))
             self._calls.check_stop()
         self._calls.restart(call.name)
+        self._steps.earlier_calls.postpone(call.name)
         self._steps.untrack_name(call.name)
         if isinstance(backoff, Throttled):
             return partial(LimitTimer, call.job_run, backoff.find_retry_time, backoff.until)
