@@ -81,8 +81,16 @@ class Failure:
         prefix = HELD if failures and must_wait else FORCED
         number = sum(name.startswith(prefix) for name in self._calls.steps.names()) + 1
         freezes = {FREEZES: run.job.id} if must_wait and not failures else {}
-        cleanup.mark(f"{prefix}accident:{number}", asdict(self._describe()) | freezes)
+        marker = self._find_held(failures) if is_old else None
+        cleanup.mark(f"{prefix}accident:{number}", asdict(marker or self._describe()) | freezes)
         return Resumption.AT_ONCE if is_old else Resumption.AFTER_UNFREEZE
+
+    def _find_held(self, failures: Sequence[str]) -> HandledError | None:
+        """Return what the run that held these failures saw. A replay doesn't see the failures inside a failed step."""
+        steps = list(self._calls.history.steps.values())
+        marker = next((step for step in reversed(steps) if step.name.startswith(HELD)), None)
+        held = marker and HandledError.read(marker, ())
+        return held if held and set(failures) < set(held.reopened or ()) else None
 
     def _is_old(self) -> bool:
         """Return whether the job was unfrozen after the failure, and after an error that named any handler steps."""
