@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from django_belay import current_step, get_job
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.advice import manage, read_advice
 from tests.integration.api import programs
 from tests.integration.api.everyday_programs import PROGRAMS, http_error, service
@@ -66,27 +66,24 @@ def list_cases():
     for name, (_, expected) in PROGRAMS.items():
         for after in range(len(expected)):
             for extent in ("partial", "total"):
-                for mode in ("strict", "default"):
-                    is_usual = (after, extent, mode) == (1, "partial", "strict")
-                    yield pytest.param(name, after, extent, mode, marks=() if is_usual else pytest.mark.full)
+                is_usual = (after, extent) == (1, "partial")
+                yield pytest.param(name, after, extent, marks=() if is_usual else pytest.mark.full)
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize(("name", "after", "extent", "mode"), list(list_cases()))
-def test_first_advice_is_true(name, after, extent, mode, monkeypatch):
+@pytest.mark.parametrize(("name", "after", "extent"), list(list_cases()))
+def test_first_advice_is_true(name, after, extent, monkeypatch):
     function, expected = PROGRAMS[name]
     outage = Outage(after, extent == "partial")
     monkeypatch.setattr(service, "request", outage.request)
-    strict = {"STRICT_REPLAY": True, "STEP_DEFAULTS": {"max_attempts": 2}}
-    with override_belay(**(strict if mode == "strict" else {})):
-        handle = programs.deploy(function, max_attempts=2).enqueue()
-        drain(with_scheduled=True)
-        assert handle.refresh().state == "failed"
-        outage.is_over = True
-        explanation = manage("belay_jobs", "show", str(handle.id))
+    handle = programs.deploy(function, max_attempts=2).enqueue()
+    drain(with_scheduled=True)
+    assert handle.refresh().state == "failed"
+    outage.is_over = True
+    explanation = manage("belay_jobs", "show", str(handle.id))
+    handle, told = follow_advice(handle.id, outage)
+    if handle.state == "failed" and "may end with that error" in explanation:  # A handler had failed too.
         handle, told = follow_advice(handle.id, outage)
-        if handle.state == "failed" and "may end with that error" in explanation:  # A handler had failed too.
-            handle, told = follow_advice(handle.id, outage)
 
     assert handle.state == "succeeded", explanation
     made = outage.count_effects()

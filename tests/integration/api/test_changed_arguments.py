@@ -11,7 +11,7 @@ from django.contrib.contenttypes.models import ContentType
 
 from django_belay import step
 from django_belay.exceptions import StepMismatch
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, finish, last_error, reported, start
 from tests.project_kind import User
@@ -202,7 +202,6 @@ def caches_and_clients(ctx):
     caches_and_clients,
 )
 @pytest.mark.parametrize("interrupt", [False, True])
-@override_belay(STRICT_REPLAY=True)
 def test_harmless_change_is_not_reported(function, interrupt):
     assert finish(deploy(function).enqueue(), interrupt=interrupt, raise_failures=True) == "succeeded"
 
@@ -329,7 +328,6 @@ def inserted_batch_for_a_later_step(ctx):
     use(groups[1:])
 
 
-@override_belay(STRICT_REPLAY=True)
 def test_worker_lets_a_later_step_read_an_inserted_instance():
     assert finish(start(inserted_batch_for_a_later_step)) == "succeeded"
 

@@ -1,4 +1,4 @@
-"""With STRICT_UNDO, a job's cleanup reports the descendants that are unfinished, or whose work stays."""
+"""A job's cleanup reports the descendants that are unfinished, or whose work stays."""
 
 from collections import Counter
 from contextlib import suppress
@@ -16,7 +16,7 @@ from django_belay.engine.durable.history.missed_undos import replace_missed_undo
 from django_belay.exceptions import JobError, StorageError
 from django_belay.records.missed_undos import describe_missed_undos
 from django_belay.storage.base import child_work
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, reported, start
 
@@ -24,12 +24,6 @@ clock = programs.clock
 pytestmark = pytest.mark.needs_owner
 
 STAYS, UNFINISHED, DELETED = "stays", "had finished", "had been deleted"
-
-
-@pytest.fixture(autouse=True)
-def defaults():
-    with override_belay(DEFAULTS="1.5", JOB_LOGS=False):
-        yield
 
 
 @step(max_attempts=1)
@@ -211,17 +205,6 @@ def test_job_that_runs_no_compensation_reports_nothing(is_withdrawn):
         ctx.wait_signal("over")
 
     assert (cancel(start(main)), done) == (set(), [])
-
-
-def test_nothing_is_reported_with_the_defaults_of_1_4():
-    with override_belay(DEFAULTS="1.4"):
-        assert (cancel(sell(lambda ctx: call(ctx, ["print"]))), done) == (set(), ["refund"])
-
-
-def test_job_that_started_with_the_defaults_of_1_4_is_reported():
-    with override_belay(DEFAULTS="1.4"):
-        handle = sell(lambda ctx: call(ctx, ["print"]))
-    assert cancel(handle) == {STAYS}
 
 
 def test_report_is_shown_everywhere_once(admin_client):

@@ -200,8 +200,7 @@ def test_fork_of_a_link_matches_the_steps_that_it_keeps(clock):
     handle = fire(define_export(seen), clock)
     drain(with_scheduled=True, limit=3)
     fork = handle.fork(replace=True)
-    with override_belay(STRICT_REPLAY=True):
-        drain(with_scheduled=True, raise_failures=True)
+    drain(with_scheduled=True, raise_failures=True)
     assert fork.refresh().state == "succeeded"
     assert {one[1:] for one in seen} == {("lunch", ELEVEN, ELEVEN.isoformat())}
 

@@ -8,7 +8,7 @@ import pytest
 from django.contrib.auth.models import Group
 
 from django_belay.exceptions import LeaseLost
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.everyday_programs import PROGRAMS, http_error, service
 from tests.integration.api.programs import deploy
@@ -21,11 +21,10 @@ def check(name, clock, **options):
     function, expected = PROGRAMS[name]
     Group.objects.all().delete()
     User.objects.update(last_name="")
-    with override_belay(STRICT_REPLAY=True, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5}):
-        handle = deploy(function).enqueue()
-        if drain(with_scheduled=True, raise_failures=True, **options).counts["lost"]:
-            clock.advance(3600)
-            drain(with_scheduled=True, raise_failures=True)
+    handle = deploy(function).enqueue()
+    if drain(with_scheduled=True, raise_failures=True, **options).counts["lost"]:
+        clock.advance(3600)
+        drain(with_scheduled=True, raise_failures=True)
     assert (handle.refresh().state, sorted(service.accepted)) == ("succeeded", expected)
 
 

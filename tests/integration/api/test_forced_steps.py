@@ -6,7 +6,6 @@ import re
 import pytest
 
 from django_belay import step
-from django_belay.testing import override_belay
 from tests.integration.api import forced_retry_helpers, programs
 from tests.integration.api.forced_retry_helpers import deliver, with_several_calls
 from tests.integration.api.programs import ado, do, done, fail_once, finish, last_error, start
@@ -113,9 +112,8 @@ def test_step_in_finally_runs_again():
         finally:
             do("unlock")
 
-    with override_belay(STRICT_REPLAY=True):
-        (handle := start(main)).retry(force=True)
-        assert (finish(handle), done) == ("succeeded", ["lock", "unlock", "unlock"])
+    (handle := start(main)).retry(force=True)
+    assert (finish(handle), done) == ("succeeded", ["lock", "unlock", "unlock"])
 
 
 def test_steps_before_the_handler_must_still_match():

@@ -1,4 +1,4 @@
-"""With STRICT_REPLAY = "freeze", a job whose code doesn't match its history is frozen, and nothing is undone."""
+"""A job whose code doesn't match its history is frozen, and nothing is undone."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from django_belay.exceptions import Cancel, InvalidInput, ReplayDiverged, SpawnC
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.testing import drain, override_belay
-from tests.integration.api import frozen_mismatches_helpers, programs
+from tests.integration.api import programs
 from tests.integration.api.frozen_mismatches_helpers import (
     break_job,
     buy,
@@ -30,7 +30,6 @@ from tests.integration.api.frozen_mismatches_helpers import (
 from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, fail_once, later, start
 
 clock = programs.clock
-freeze_mismatches = frozen_mismatches_helpers.freeze_mismatches
 
 
 def belay_jobs(*arguments):
@@ -40,7 +39,7 @@ def belay_jobs(*arguments):
 
 def roll_back(handle, old=buy, **options):
     deploy(old, **options)
-    belay_jobs("unfreeze", "--mismatched")
+    belay_jobs("unfreeze", "--auto-frozen")
     assert run_all() == []
     return handle.refresh().state
 
@@ -154,13 +153,6 @@ def test_error_after_a_rollback_does_not_find_the_attempts_spent(clock):
 
 def test_job_with_more_attempts_than_stored_errors_is_frozen():
     assert break_job(max_attempts=55).state == "paused"
-
-
-def test_true_still_fails_and_undoes():
-    with override_belay(STRICT_REPLAY=True):
-        handle = break_job()
-    assert (handle.state, done) == ("failed", ["charge", "refund"])
-    assert handle.job.errors[-1].keys().isdisjoint({"difference", "frozen"})
 
 
 def test_real_failure_is_still_undone():
@@ -277,7 +269,7 @@ def test_command_resumes_only_the_jobs_that_a_mismatch_froze():
     frozen_again.unfreeze()
     frozen_again.freeze()
     for options, resumed in (["--kind", "programs.main"], handle), ([], other_kind):
-        output = belay_jobs("unfreeze", "--mismatched", *options)
+        output = belay_jobs("unfreeze", "--auto-frozen", *options)
         assert output == f"Job {resumed.id}: unfreeze done\n1 done, 0 skipped\n"
     assert [one.refresh().state for one in (by_operator, frozen_again)] == ["paused", "paused"]
 
@@ -427,7 +419,7 @@ def wrap_errors(ctx, call_next):
 
 
 def test_middleware_that_wraps_errors():
-    with override_belay(STRICT_REPLAY="freeze", MIDDLEWARE=[f"{__name__}.wrap_errors"]):
+    with override_belay(MIDDLEWARE=[f"{__name__}.wrap_errors"]):
         assert (break_job().state, done) == ("paused", ["charge"])
 
 
@@ -460,7 +452,7 @@ def test_problems_are_grouped_by_kind_and_difference_and_end_with_the_freeze():
     )
     assert "It returned without reaching" in problems[1].text
     deploy(buy), deploy(buy, kind="programs.second")
-    belay_jobs("unfreeze", "--mismatched")
+    belay_jobs("unfreeze", "--auto-frozen")
     assert (run_all(), list_problems()) == ([], [])
 
 

@@ -17,8 +17,8 @@ clock = programs.clock
 
 
 @pytest.fixture(autouse=True)
-def freeze_mismatches(clock):
-    with override_belay(STRICT_REPLAY="freeze", RATES={"scarce": "1/h"}):
+def rates(clock):
+    with override_belay(RATES={"scarce": "1/h"}):
         yield
 
 
@@ -117,15 +117,3 @@ def test_rolled_back_step_may_move_if_no_later_one_is_recorded():
     handle = start(reserves)
     deploy(checks_and_reserves)
     assert (finish(handle), done) == ("succeeded", ["check"])
-
-
-@pytest.mark.parametrize("strict", [False, True])
-def test_other_settings_let_another_step_take_the_position(strict):
-    def checks_instead():
-        do("check")
-        do("charge")
-
-    with override_belay(STRICT_REPLAY=strict):
-        handle = start(reserves_and_charges)
-        deploy(checks_instead)
-        assert (finish(handle), done) == ("succeeded", ["charge", "check"])

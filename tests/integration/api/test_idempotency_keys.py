@@ -315,22 +315,20 @@ def charge_or_give_up(order):
 
 @pytest.mark.parametrize("call", [charge, pay, charge_or_give_up])
 def test_job_freezes_before_it_sends_a_call_under_a_new_key(call):
-    with override_belay(STRICT_REPLAY="freeze"):
-        handle = start(lambda: call("a"), max_attempts=2)
-        deploy(lambda: [call("b"), call("a")])
-        with pytest.raises(StepMismatch):
-            finish(handle)
-        assert (handle.refresh().state, sent(), done) == ("paused", ["a1", "b1"], [])
-        assert "fork the job" in last_error(handle)
-        assert (finish(handle.fork()), sent()) == ("succeeded", ["a1", "b1", "a2"])
+    handle = start(lambda: call("a"), max_attempts=2)
+    deploy(lambda: [call("b"), call("a")])
+    with pytest.raises(StepMismatch):
+        finish(handle)
+    assert (handle.refresh().state, sent(), done) == ("paused", ["a1", "b1"], [])
+    assert "fork the job" in last_error(handle)
+    assert (finish(handle.fork()), sent()) == ("succeeded", ["a1", "b1", "a2"])
 
 
 def test_job_does_not_freeze_because_arguments_differ_between_runs():
     notes = iter("xyx")
     unanswered.add(2)
-    with override_belay(STRICT_REPLAY="freeze"):
-        handle = start(lambda: charge("a", next(notes)))
-        assert (finish(handle), sent(), reported()) == ("succeeded", ["a1"] * 3, "")
+    handle = start(lambda: charge("a", next(notes)))
+    assert (finish(handle), sent(), reported()) == ("succeeded", ["a1"] * 3, "")
 
 
 def test_call_moves_in_an_encrypted_job():
@@ -504,17 +502,11 @@ def declined(order):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "strict", "is_reported"),
-    [
-        (charge, renamed, "freeze", True),
-        (charge, charge, "freeze", False),
-        (declined, renamed, "freeze", False),
-        (charge, renamed, True, False),
-    ],
+    ("old", "new", "is_reported"),
+    [(charge, renamed, True), (charge, charge, False), (declined, renamed, False)],
 )
-def test_unanswered_call_that_is_never_repeated_is_reported(clock, old, new, strict, is_reported):
-    with override_belay(STRICT_REPLAY=strict):
-        handle = start(lambda: old("a"))
-        rerun(clock, lambda: (do("screen"), new("a")))
+def test_unanswered_call_that_is_never_repeated_is_reported(clock, old, new, is_reported):
+    handle = start(lambda: old("a"))
+    rerun(clock, lambda: (do("screen"), new("a")))
     assert handle.refresh().state == "succeeded"
     assert ("never finished and was not called again" in reported()) == is_reported

@@ -8,18 +8,12 @@ from django.core.management import call_command
 from django_belay import next_call_was, step
 from django_belay.exceptions import StepMismatch
 from django_belay.problems import find_problems
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, finish, later, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
-
-
-@pytest.fixture(autouse=True)
-def defaults():
-    with override_belay(DEFAULTS="1.5", JOB_LOGS=False):
-        yield
 
 
 @step

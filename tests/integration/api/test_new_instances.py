@@ -76,8 +76,6 @@ def tables(clock):
     editor.deferred_sql = []
     for model in (Team, Club, Order, Line):
         editor.create_model(model)
-    with override_belay(STRICT_REPLAY=True):
-        yield
 
 
 @step

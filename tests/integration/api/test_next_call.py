@@ -23,18 +23,12 @@ from django_belay import (
 from django_belay.contract import envelope
 from django_belay.engine.durable.history import step_records
 from django_belay.exceptions import ConfigurationError, LeaseLost, StepMismatch
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, done, finish, later, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
-
-
-@pytest.fixture(autouse=True)
-def strict():
-    with override_belay(STRICT_REPLAY="freeze", FREEZE_ON_ERROR=True):
-        yield
 
 
 @step

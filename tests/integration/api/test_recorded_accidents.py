@@ -257,7 +257,7 @@ def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_
     child = deploy(UNSAFE[name], "programs.middle")
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else UNSAFE[name]))
     before = list(done)
-    assert Job.objects.mismatched().get().errors[-1]["needs_review"] is True
+    assert Job.objects.auto_frozen().get().errors[-1]["needs_review"] is True
     state = "awaiting" if is_child and name in ("undo", "compensation") else "paused"  # The child is frozen.
     assert (repair(handle), done, "refund" in done) == (state, before, False)
 

@@ -55,8 +55,7 @@ def unload():
 @pytest.fixture(autouse=True)
 def first_release():
     release(MONEY)
-    with override_belay(STRICT_REPLAY="freeze"):
-        yield
+    yield
     unload()
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from django_belay import step
 from django_belay.engine.durable.running_job import note_task_sent
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, fail_once, finish, reported, start
 
@@ -70,8 +70,7 @@ def in_a_handler_that_ends_the_run(ctx):
     ],
 )
 def test_only_a_repeated_task_is_reported(function, is_repeated, caplog):
-    with override_belay(STRICT_REPLAY=True):
-        assert finish(start(function)) == "succeeded"
+    assert finish(start(function)) == "succeeded"
     assert (WARNING in caplog.text, WARNING in reported()) == (is_repeated, is_repeated)
 
 

@@ -22,7 +22,7 @@ from django_belay import (
 from django_belay.engine.durable.calls import keys
 from django_belay.engine.durable.concurrency import activity
 from django_belay.exceptions import Cancel, Fail, StepMismatch
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.accidents import belay_jobs
 from tests.integration.api.programs import (
@@ -43,8 +43,6 @@ pytestmark = pytest.mark.needs_owner
 
 #: The first key of each payment, and the payments whose next request gets no answer.
 paid, unanswered = {}, set()
-freeze = override_belay(STRICT_REPLAY="freeze")
-freeze_on_error = override_belay(FREEZE_ON_ERROR=True)
 
 
 @pytest.fixture(autouse=True)
@@ -158,8 +156,6 @@ class TestGuards:
     @pytest.mark.parametrize("new", [call, spawn])
     @pytest.mark.parametrize("old", [pay_in_named_step, pay_in_pool])
     @pytest.mark.parametrize("is_in_step", [False, True])
-    @freeze
-    @freeze_on_error
     def test_old_code_freezes_before_a_call_without_a_position(self, old, new, is_in_step):
         def job(work):
             def main():
@@ -174,8 +170,6 @@ class TestGuards:
         assert (freezes(handle), payments()) == (True, ["host"])
         assert (resume(handle, guarded), payments()) == ("succeeded", ["host"])
 
-    @freeze
-    @freeze_on_error
     def test_old_async_code_freezes_before_a_named_step(self):
         async def new(ctx):
             await apatched("payout-job")
@@ -189,15 +183,7 @@ class TestGuards:
         deploy(old)
         assert (freezes(handle), payments()) == (True, ["host"])
 
-    @pytest.mark.parametrize("added", [pay_in_named_step, pay_in_pool])
-    @freeze
-    def test_call_without_a_position_needs_freeze_on_error(self, added):
-        handle = start(lambda: [patched("x"), call("host"), wait()])
-        deploy(lambda: [added("other"), call("host"), wait()])
-        assert (finish(handle), payments()) == ("succeeded", ["host", "other"])
-
     @pytest.mark.parametrize(("old", "new"), [(pay, call), (pay, spawn), (spawn, call), (checkout, call)])
-    @freeze
     def test_old_code_freezes_before_it_pays_again(self, old, new):
         def guarded():
             do("hold")
@@ -210,7 +196,6 @@ class TestGuards:
         assert (freezes(handle), payments()) == (True, ["host"])
         assert (resume(handle, guarded), payments()) == ("succeeded", ["host"])
 
-    @freeze
     def test_old_code_freezes_inside_a_step(self):
         def job(work):
             return lambda: step(name="settle")(lambda: [work("host"), wait()])()
@@ -219,7 +204,6 @@ class TestGuards:
         deploy(job(pay))
         assert (freezes(handle), payments()) == (True, ["host"])
 
-    @freeze
     def test_old_code_freezes_before_concurrent_payments(self):
         async def new(ctx):
             await apatched("payout-job")
@@ -233,27 +217,17 @@ class TestGuards:
         deploy(old)
         assert (freezes(handle), payments()) == (True, ["a", "b"])
 
-    @freeze
     def test_old_code_does_not_pay_without_a_guarded_wait(self):
         handle = start(lambda: [patched("approval") and wait(), pay("host")])
         deploy(lambda: pay("host"))
         assert (freezes(handle), payments()) == (True, [])
 
-    @pytest.mark.parametrize("is_on", [False, True])
-    @freeze
-    def test_child_job_further_from_the_guard_counts_with_freeze_on_error(self, is_on):
+    def test_child_job_further_from_the_guard_counts(self):
         """The same history results if a guard was removed, and a step was then added before a child job."""
         handle = start(lambda: [patched("x"), do("hold"), call("host"), wait()])
-        deploy(lambda: [do("hold"), do("added"), call("host"), wait()], freeze_on_error=is_on)
-        assert freezes(handle) if is_on else finish(handle) == "succeeded"
-        assert ("added" in done) is not is_on
-
-    @pytest.mark.parametrize("strict", [False, True])
-    def test_rule_needs_freeze(self, strict):
-        with override_belay(STRICT_REPLAY=strict):
-            handle = start(lambda: [patched("x"), call("host"), wait()])
-            deploy(lambda: [do("added"), call("host"), wait()])
-            assert finish(handle) == "succeeded"
+        deploy(lambda: [do("hold"), do("added"), call("host"), wait()])
+        assert freezes(handle)
+        assert "added" not in done
 
 
 def in_loop(guard):
@@ -373,8 +347,6 @@ def named_step_in_branch(guard):
         after_caught_call_in_pool,
     ],
 )
-@freeze
-@freeze_on_error
 def test_guard_can_stay_or_be_removed(program, is_removed):
     handle = start(lambda: program(lambda: patched("x")))
     deploy(lambda: program(lambda: is_removed or patched("x")))
@@ -383,8 +355,6 @@ def test_guard_can_stay_or_be_removed(program, is_removed):
 
 
 @pytest.mark.parametrize("shape", ["gather", "background"])
-@freeze
-@freeze_on_error
 def test_guard_before_concurrent_tasks_can_be_removed(shape):
     def job(has_guard):
         async def main(ctx):
@@ -416,16 +386,12 @@ def test_guard_before_concurrent_tasks_can_be_removed(shape):
     assert (finish(handle), payments(), len(handle.job.errors)) == ("succeeded", ["a"], 1)
 
 
-@freeze
-@freeze_on_error
 def test_step_can_be_added_before_a_wait_after_a_guard_was_removed():
     handle = start(lambda: [patched("x"), do("hold"), wait()])
     deploy(lambda: [do("hold"), do("added"), wait()])
     assert finish(handle) == "succeeded"
 
 
-@freeze
-@freeze_on_error
 def test_false_marker_does_not_count(clock):
     handle = start(lambda ctx: [ctx.sleep("pause", 5), wait()])
     deploy(lambda ctx: [patched("x"), ctx.sleep("pause", 5), wait()])
@@ -435,8 +401,6 @@ def test_false_marker_does_not_count(clock):
     assert finish(handle) == "succeeded"
 
 
-@freeze
-@freeze_on_error
 def test_cancellation_handler_runs_under_old_code():
     def job(*calls):
         def main():
@@ -506,7 +470,6 @@ def wrapped(what):
 
 
 class TestUnanswered:
-    @pytest.mark.parametrize("strict", [False, "freeze"])
     @pytest.mark.parametrize(
         "new",
         [
@@ -523,16 +486,13 @@ class TestUnanswered:
         ],
         ids=lambda function: function.__name__,
     )
-    @freeze_on_error
-    def test_job_freezes_until_the_change_is_reverted(self, new, strict):
-        with override_belay(STRICT_REPLAY=strict):
-            handle = start_unanswered(lambda: pay("host"))
-            deploy(lambda: new("host"))
-            assert (freezes(handle), payments(), done) == (True, ["host"], [])
-            assert "without reaching 'pay#1'" in last_error(handle)
-            assert (resume(handle, lambda: pay("host")), payments(), done) == ("succeeded", ["host"], [])
+    def test_job_freezes_until_the_change_is_reverted(self, new):
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: new("host"))
+        assert (freezes(handle), payments(), done) == (True, ["host"], [])
+        assert "without reaching 'pay#1'" in last_error(handle)
+        assert (resume(handle, lambda: pay("host")), payments(), done) == ("succeeded", ["host"], [])
 
-    @freeze_on_error
     def test_status_names_the_step_that_was_refused_a_key(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: renamed("host"))
@@ -540,23 +500,18 @@ class TestUnanswered:
         assert "raised in step renamed#1." in " ".join(belay_jobs("show", handle.id).split())
 
     @pytest.mark.parametrize("undo", [refund, None])
-    @pytest.mark.parametrize("strict", [False, "freeze"])
-    @freeze_on_error
-    def test_failure_before_the_key_leaves_the_change_revertible(self, undo, strict):
+    def test_failure_before_the_key_leaves_the_change_revertible(self, undo):
         @step(undo=undo, max_attempts=3, backoff=[0])
         def flaky(what):
             fail_once()
             send(what)
 
-        with override_belay(STRICT_REPLAY=strict):
-            handle = start_unanswered(lambda: pay("host"))
-            deploy(lambda: flaky("host"))
-            assert freezes(handle)
-            assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
+        handle = start_unanswered(lambda: pay("host"))
+        deploy(lambda: flaky("host"))
+        assert freezes(handle)
+        assert (resume(handle, lambda: pay("host")), payments()) == ("succeeded", ["host"])
 
     @pytest.mark.parametrize("shape", ["await", "gather"])
-    @freeze
-    @freeze_on_error
     def test_async_failure_before_the_key_leaves_the_change_revertible(self, shape):
         @step(max_attempts=3, backoff=[1])
         async def flaky(what):
@@ -575,8 +530,6 @@ class TestUnanswered:
         assert freezes(handle)
         assert (resume(handle, job(apay)), payments()) == ("succeeded", ["host"])
 
-    @freeze
-    @freeze_on_error
     def test_added_step_without_a_key_gets_its_attempts(self):
         @step(max_attempts=3, backoff=[1])
         def screen():
@@ -594,7 +547,6 @@ class TestUnanswered:
 
     @pytest.mark.parametrize(("new", "is_reported"), [(renamed, True), (call, True), (None, False)])
     @pytest.mark.parametrize("old", [pay, undoable, pay_in_pool])
-    @freeze_on_error
     def test_retried_step_that_abandons_a_call_gets_a_warning(self, old, new, is_reported):
         """A rename looks like an attempt that takes another branch, which must not freeze the job."""
 
@@ -606,7 +558,6 @@ class TestUnanswered:
         assert finish(handle) == "succeeded"
         assert ("#1', which never finished" in reported()) == is_reported
 
-    @freeze_on_error
     def test_move_to_an_enqueue_in_a_transaction_gets_a_warning(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: [transaction.atomic()(payout.enqueue)("host").id, do("receipt")])
@@ -614,7 +565,6 @@ class TestUnanswered:
         assert "'pay#1', which never finished" in reported()
 
     @pytest.mark.parametrize("added", [[], ["screen"]])
-    @freeze_on_error
     def test_advice_offers_a_revert_only_if_that_matches(self, added):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: [*map(do, added), renamed("host")])
@@ -624,8 +574,6 @@ class TestUnanswered:
 
     @pytest.mark.parametrize("extra", [later.enqueue, renamed], ids=["enqueue", "key"])
     @pytest.mark.parametrize("is_in_step", [False, True])
-    @freeze
-    @freeze_on_error
     def test_call_that_only_a_retry_makes_continues_with_next_call_was(self, extra, is_in_step):
         def job(is_repaired):
             def main():
@@ -644,28 +592,24 @@ class TestUnanswered:
             assert resume(handle, job(True)) == "succeeded"
         assert payments() == ["host"]
 
-    @freeze
-    @freeze_on_error
     def test_reverted_job_need_not_reach_the_refused_step(self):
         handle = start(lambda: [call("host"), wait()])
         deploy(lambda: [pay("host"), wait()])
         assert freezes(handle)
         assert (resume(handle, lambda: [call("host"), wait()]), payments()) == ("succeeded", ["host"])
 
-    def test_rule_needs_the_option(self):
-        handle = start_unanswered(lambda: pay("host"))
-        deploy(lambda: renamed("host"))
-        assert (finish(handle), payments()) == ("succeeded", ["host", "host"])
+    def test_job_without_freeze_on_error_is_protected_too(self):
+        handle = start_unanswered(lambda: pay("host"), freeze_on_error=False)
+        deploy(lambda: renamed("host"), freeze_on_error=False)
+        assert (freezes(handle), payments()) == (True, ["host"])
 
     @pytest.mark.parametrize(("old", "new"), [(pay, wrapped), (checkout, spawn)])
-    @freeze_on_error
     def test_call_inside_another_step(self, old, new):
         handle = start_unanswered(lambda: old("host"))
         deploy(lambda: new("host"))
         assert (freezes(handle), payments()) == (True, ["host"])
 
     @pytest.mark.parametrize("call", [pay, undoable, pay_by_other_means])
-    @freeze_on_error
     def test_added_call_of_the_same_step(self, call):
         handle = start_unanswered(lambda: call("host"))
         deploy(lambda: [call("cleaner"), call("host")])
@@ -673,7 +617,6 @@ class TestUnanswered:
 
     @pytest.mark.parametrize("shape", ["await", "gather", "group", "task"])
     @pytest.mark.parametrize("new", ["step", "undo", "child"])
-    @freeze_on_error
     def test_async_job(self, shape, new):
         def job(make):
             async def main(ctx):
@@ -700,7 +643,6 @@ class TestUnanswered:
         assert (freezes(handle), payments()) == (True, ["host"])
         assert (resume(handle, job(lambda ctx: apay("host"))), payments()) == ("succeeded", ["host"])
 
-    @freeze_on_error
     def test_cancelling_does_not_undo_the_refused_call(self):
         handle = start_unanswered(lambda: [reserve("room"), pay("host")])
         deploy(lambda: [reserve("room"), undoable("host")])
@@ -710,7 +652,6 @@ class TestUnanswered:
         assert done == ["room", "refund room"]
 
     @pytest.mark.parametrize("added", [[], ["screen"]])
-    @freeze_on_error
     def test_intended_change_continues_with_next_call_was(self, added):
         def repaired():
             list(map(do, added))
@@ -722,7 +663,6 @@ class TestUnanswered:
         assert freezes(handle)
         assert (resume(handle, repaired), payments()) == ("succeeded", ["host"])
 
-    @freeze_on_error
     def test_step_that_has_taken_the_position_can_finish_the_old_call(self):
         def job(work):
             return lambda: step(name="settle")(lambda: [do("screen"), work()])()
@@ -734,7 +674,6 @@ class TestUnanswered:
         assert (resume(handle, repaired), payments()) == ("succeeded", ["host"])
 
     @pytest.mark.parametrize("old", [pay, undoable])
-    @freeze_on_error
     def test_intended_change_continues_in_a_fork(self, old):
         handle = start_unanswered(lambda: [do("hold"), old("host")])
         deploy(lambda: [do("hold"), renamed("other")])
@@ -742,14 +681,12 @@ class TestUnanswered:
         assert (finish(handle.fork()), payments(), done) == ("succeeded", ["host", "other"], ["hold"])
 
     @pytest.mark.parametrize("child", [call, spawn])
-    @freeze_on_error
     def test_call_moves_out_of_a_child_job(self, child):
         handle = start(lambda: [do("hold"), child("host"), wait()])
         deploy(lambda: [do("hold"), pay("host"), wait()])
         assert (freezes(handle), payments()) == (True, ["host"])
         assert resume(handle, lambda: [do("hold"), child("host"), wait()]) == "succeeded"
 
-    @freeze_on_error
     def test_next_attempt_of_a_step_need_not_reach_its_child_job(self):
         @step(max_attempts=2, backoff=[1])
         def either():
@@ -760,13 +697,11 @@ class TestUnanswered:
 
         assert (finish(start(lambda: either())), payments()) == ("succeeded", ["first", "second"])
 
-    @freeze_on_error
     def test_release_check_reports_a_child_job(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: call("host"))
         assert "without reaching 'pay#1'" in replay(handle.id).difference
 
-    @freeze_on_error
     def test_added_steps_without_keys_run(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: [do("screen"), reserve("room"), pay("host"), renamed("cleaner"), call("agent")])
@@ -776,7 +711,6 @@ class TestUnanswered:
             ["agent", "cleaner", "host"],
         )
 
-    @freeze_on_error
     def test_added_async_step_without_a_key_runs(self):
         async def old():
             await apay("host")
@@ -789,13 +723,11 @@ class TestUnanswered:
         deploy(new)
         assert (finish(handle), done, payments()) == ("succeeded", ["screen"], ["host"])
 
-    @freeze_on_error
     def test_call_moves_into_a_step(self):
         handle = start_unanswered(lambda: pay("host"))
         deploy(lambda: checkout("host"))
         assert (finish(handle), payments()) == ("succeeded", ["host"])
 
-    @freeze_on_error
     def test_call_that_had_no_effect_can_be_replaced(self):
         handle = start_unanswered(lambda: declined("host"))
         deploy(lambda: renamed("other"))
@@ -925,8 +857,6 @@ async def timed_out():
         timed_out,
     ],
 )
-@freeze
-@freeze_on_error
 def test_unchanged_code_gets_its_keys(program):
     handle = start_unanswered(program)
     assert handle.refresh().state == "ready"
@@ -934,7 +864,6 @@ def test_unchanged_code_gets_its_keys(program):
     assert not any("difference" in entry for entry in handle.job.errors)
 
 
-@freeze_on_error
 def test_cleanup_gets_its_keys():
     def main(ctx):
         ctx.on_abort(renamed, "compensation")

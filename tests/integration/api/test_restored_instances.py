@@ -106,8 +106,6 @@ def tables(clock):
     editor.deferred_sql = []
     for model in (Sale, Stamped, Invoice, *TRACKED):
         editor.create_model(model)
-    with override_belay(STRICT_REPLAY=True):
-        yield
 
 
 @pytest.fixture(params=["current", "1.3", "1.2"])

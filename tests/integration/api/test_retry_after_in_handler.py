@@ -1,9 +1,9 @@
-"""With STRICT_UNDO, a ``RetryAfter`` that follows a handler's step is like any other error that the handler raises."""
+"""A ``RetryAfter`` that follows a handler's step is like any other error that the handler raises."""
 
 import pytest
 
 from django_belay.exceptions import RetryAfter
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import charge, down, run, ship
 from tests.integration.api.programs import do, done
@@ -29,10 +29,9 @@ def test_job_is_frozen_and_an_unfreeze_runs_the_failed_call(work):
             do("delayed")
             raise RetryAfter(60)  # noqa: B904 - the error has only a context
 
-    with override_belay(STRICT_UNDO=True):
-        handle = run(buy)
-        assert [entry.get("handler_step") for entry in handle.job.errors] == ["do"]
-        down.clear()
-        handle.unfreeze()
-        drain(with_scheduled=True)
+    handle = run(buy)
+    assert [entry.get("handler_step") for entry in handle.job.errors] == ["do"]
+    down.clear()
+    handle.unfreeze()
+    drain(with_scheduled=True)
     assert (handle.refresh().state, done) == ("succeeded", ["charge", "delayed", "ship"])

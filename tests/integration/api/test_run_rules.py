@@ -6,7 +6,7 @@ from django.urls import get_script_prefix
 
 from django_belay import client, conf, job, step
 from django_belay.records.reserved import RULES
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -20,8 +20,6 @@ seen = []
 def under_a_prefix(settings):
     settings.FORCE_SCRIPT_NAME = "/portal"
     seen.clear()
-    with override_belay(STRICT_REPLAY="freeze"):
-        yield
 
 
 @step

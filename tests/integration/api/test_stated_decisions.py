@@ -1,4 +1,4 @@
-"""With STRICT_UNDO, only what the program states undoes a job's work. A handler's steps decide nothing."""
+"""Only what the program states undoes a job's work. A handler's steps decide nothing."""
 
 import asyncio
 
@@ -27,12 +27,6 @@ from tests.integration.api.recorded_accidents import (
 )
 
 clock, outage = programs.clock, accidents.outage
-
-
-@pytest.fixture(autouse=True)
-def strict_undo(outage):
-    with override_belay(STRICT_UNDO=True):
-        yield
 
 
 def resume(handle):
@@ -145,15 +139,6 @@ def test_resumed_job_survives_a_crash_at_every_call(name):
     handle.unfreeze()
     drain(with_scheduled=True, interrupt=True)
     assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
-
-
-@pytest.mark.parametrize("name", ["in_finally", "no step", "names_step"])
-def test_rule_does_not_depend_on_strict_replay(name):
-    with override_belay(STRICT_REPLAY=False):
-        handle = run(paid(SHAPES[name]))
-        assert (handle.state, len(handle.job.errors)) == ("paused", 1)
-        down.clear()
-        assert (resume(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
 
 
 def test_failed_call_keeps_its_idempotency_key():
@@ -343,19 +328,3 @@ def test_stated_decision_undoes_the_work_on_the_first_attempt(clock, shape, opti
 def test_error_that_retry_on_leaves_out_freezes_at_once():
     handle = run(retry_on=SignalTimeout)
     assert (handle.state, done, failures["ship"]) == ("paused", ["charge"], 1)
-
-
-@pytest.mark.parametrize("is_strict", [False, True], ids=["adopted", "withdrawn"])
-def test_frozen_job_resumes_after_the_setting_has_changed(is_strict):
-    with override_belay(STRICT_UNDO=is_strict):
-        handle = run(paid(in_finally))
-    down.clear()
-    with override_belay(STRICT_UNDO=not is_strict):
-        assert (resume(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
-
-
-def test_without_the_setting_a_job_that_it_froze_follows_the_earlier_rule():
-    handle = run(paid(handles()))
-    down.clear()
-    with override_belay(STRICT_UNDO=False):
-        assert (resume(handle), done) == ("failed", ["start", "after", "refund"])

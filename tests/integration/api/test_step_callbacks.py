@@ -12,7 +12,6 @@ from django.db import connection, transaction
 from django.urls import reverse
 
 from django_belay import client, step
-from django_belay.testing import override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import do, done, fail_once, finish, later, reported, start
 
@@ -49,7 +48,6 @@ async def async_job():
 
 
 @pytest.mark.parametrize("main", [atomic_step, named_step, step_in_a_block, async_job])
-@override_belay(STRICT_REPLAY=True)
 def test_failed_callback_is_reported(main):
     assert (finish(start(main)), done, Group.objects.count()) == ("succeeded", ["job"], 1)
     assert "needs attention. Step 'sign_up#1' committed" in reported()
@@ -57,7 +55,6 @@ def test_failed_callback_is_reported(main):
     assert "example.com" not in reported()
 
 
-@override_belay(STRICT_REPLAY=True)
 def test_robust_callback_is_shown_as_a_warning(admin_client):
     def main():
         step(atomic=True)(sign_up)(robust=True)

@@ -25,13 +25,6 @@ from tests.integration.api.programs import ado, deploy, do, done, fail_once, fin
 from tests.project_kind import User
 
 clock = programs.clock
-DEFAULTS = {"max_attempts": 3, "wait_in_place": 5}
-
-
-@pytest.fixture(autouse=True)
-def defaults(clock):
-    with override_belay(STEP_DEFAULTS=DEFAULTS, STRICT_REPLAY=True):
-        yield
 
 
 def run(function, **options):
@@ -86,20 +79,20 @@ def test_interruptions_do_not_prolong_a_backoff():
 @pytest.mark.parametrize(
     ("setting", "options", "outcomes"),
     [
-        ({}, {}, ["retry"]),
-        ({}, {"max_attempts": 2}, ["snooze"]),
-        ({}, {"max_attempts": 2, "wait_in_place": 5}, []),
-        ({"max_attempts": 2}, {}, ["snooze"]),
-        (DEFAULTS, {"max_attempts": 1}, ["retry"]),
-        (DEFAULTS, {"max_attempts": 2}, []),
-        (DEFAULTS, {"backoff": [5]}, []),
-        (DEFAULTS, {"backoff": [6]}, ["snooze"]),
-        (DEFAULTS, {"wait_in_place": 0}, ["snooze"]),
-        (DEFAULTS, {"give_up_on": ConnectionError}, ["retry"]),
-        (DEFAULTS | {"backoff": ["1m"]}, {}, ["snooze"]),
-        (DEFAULTS | {"retry_on": ValueError}, {}, ["retry"]),
-        (DEFAULTS | {"give_up_on": ["builtins.OSError"]}, {}, ["retry"]),
-        (DEFAULTS | {"give_up_on": OSError}, {"give_up_on": ()}, []),
+        ({}, {}, []),
+        ({"max_attempts": 1}, {}, ["retry"]),
+        ({"max_attempts": 1}, {"max_attempts": 2}, []),
+        ({"wait_in_place": 0}, {}, ["snooze"]),
+        ({"wait_in_place": 0}, {"wait_in_place": 5}, []),
+        ({}, {"max_attempts": 1}, ["retry"]),
+        ({}, {"backoff": [5]}, []),
+        ({}, {"backoff": [6]}, ["snooze"]),
+        ({}, {"wait_in_place": 0}, ["snooze"]),
+        ({}, {"give_up_on": ConnectionError}, ["retry"]),
+        ({"backoff": ["1m"]}, {}, ["snooze"]),
+        ({"retry_on": ValueError}, {}, ["retry"]),
+        ({"give_up_on": ["builtins.OSError"]}, {}, ["retry"]),
+        ({"give_up_on": OSError}, {"give_up_on": ()}, []),
     ],
 )
 def test_each_option_of_a_step_overrides_its_default(setting, options, outcomes):
@@ -329,8 +322,8 @@ def test_durable_calls_of_a_failed_attempt_are_not_repeated():
 
 
 def test_setting_accepts_text():
-    config, problems = conf.read({"STEP_DEFAULTS": {"max_attempts": "3", "wait_in_place": "5s"}})
-    assert (config.step_defaults, problems) == (DEFAULTS, [])
+    config, problems = conf.read({"STEP_DEFAULTS": {"max_attempts": "4", "wait_in_place": "7s"}})
+    assert (config.step_defaults, problems) == ({"max_attempts": 4, "wait_in_place": 7}, [])
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from django_belay import current_step, step
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do
 
@@ -187,7 +187,6 @@ async def async_skips_with_wait_for(ctx):
         async_skips_with_wait_for,
     ],
 )  # fmt: skip
-@override_belay(STEP_DEFAULTS={"max_attempts": 3}, JOB_LOGS=True, STRICT_REPLAY="freeze")
 def test_run_holds_the_data_of_one_attempt(function):
     handle = deploy(function).enqueue()
     drain(with_scheduled=True)

@@ -35,7 +35,7 @@ starts = []
 def rates(clock):
     starts.clear()
     clock.set(clock.now().replace(minute=0, second=0, microsecond=0) + 60 * MINUTE)  # The start of a slice.
-    with override_belay(RATES=RATES, STRICT_REPLAY=True):
+    with override_belay(RATES=RATES):
         yield
 
 
@@ -347,7 +347,7 @@ def test_invalid_limit_is_reported(value):
 @pytest.mark.parametrize("strict", [False, True])
 def test_retry_in_place_takes_a_unit_of_the_queue_or_parks(strict):
     queues = {"default": {"rate": {"allowed": 4, "estimate": 3, "period": 600, "strict": strict}}}
-    with override_belay(QUEUES=queues, STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5}):
+    with override_belay(QUEUES=queues):
         deploy(lambda: [do(what, flaky=True) for what in "ab"]).enqueue()
         assert (drain().counts, failures) == ({"snooze": 1}, {"a": 2, "b": 1})
 

@@ -926,7 +926,7 @@ def order() -> None:
 
 
 def test_mismatch_freezes_a_task_without_finishing_it(sent: list[Any]) -> None:
-    with override_belay(MAX_ATTEMPTS=1, STRICT_REPLAY="freeze"):
+    with override_belay(MAX_ATTEMPTS=1):
         result = run(order)
         client.get(result.id).signal("paid")
         with mock.patch(f"{__name__}.ITEM", ["pen"]), pytest.raises(StepMismatch):

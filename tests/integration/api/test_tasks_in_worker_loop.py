@@ -49,7 +49,7 @@ def define(settings, monkeypatch, restore_registry):
 def worker():
     """Run a worker whose event loop has run an async job."""
     storage = db.storage_for_worker(pool_size=2)
-    bench = Workbench(storage, conf.clock(), busy_poll_s=0.01, idle_poll_s=0.01, strict_replay=True)
+    bench = Workbench(storage, conf.clock(), busy_poll_s=0.01, idle_poll_s=0.01)
     hooks = replace(supervisor_hooks(), around_async=ThreadSensitiveContext)
     bench.services = replace(bench.services, registry=registry, hooks=hooks)
     process = Supervised(bench)

@@ -167,8 +167,7 @@ def test_job_that_will_give_up_in_its_next_attempt_is_accepted(give_up):
         do("charge")
         return do("ship", flaky=True)
 
-    with override_belay(STRICT_REPLAY="freeze"):
-        assert find_difference(start(function, max_attempts=2)) is None
+    assert find_difference(start(function, max_attempts=2)) is None
 
 
 def test_other_argument_in_the_next_attempt_is_a_difference_once_it_has_failed_the_job():

@@ -215,8 +215,7 @@ def test_attempt_of_a_dead_worker_is_undone_although_the_next_is_declined(clock)
 
 def test_unanswered_attempt_of_an_inner_step_is_undone():
     answers[:] = TimeoutError, Declined
-    with override_belay(STEP_DEFAULTS={"wait_in_place": 5}):
-        fail(lambda ctx: delegate("a"))
+    fail(lambda ctx: delegate("a"))
     assert done == ["a", "a", "release a?"]
 
 
