@@ -67,6 +67,13 @@ def unfreeze(handle):
     return handle.refresh().state
 
 
+def resume(handle):
+    """Unfreeze a job by its ID, run all jobs and return its state."""
+    belay_jobs("unfreeze", handle.id)
+    drain(with_scheduled=True)
+    return handle.refresh().state
+
+
 def repair(handle):
     down.clear()
     return unfreeze(handle)

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from django_belay import client, job, step
+from django_belay import client, conf, job, step
+from django_belay.exceptions import StepMismatch
 from django_belay.problems import find_problems
 from django_belay.registry import registry
 from django_belay.testing import drain, simulated_time
@@ -43,6 +44,14 @@ def do(what, flaky: bool = False):
     return what
 
 
+@step(max_attempts=1)
+def do_in_retry(what):
+    """Fail the job's attempt at the first call, so that its retry replays the earlier steps."""
+    fail_once(what)
+    done.append(what)
+    return what
+
+
 @step
 async def ado(what):
     done.append(what)
@@ -74,6 +83,27 @@ def finish(handle, **options):
     handle.signal("go")
     drain(with_scheduled=True, **options)
     return handle.refresh().state
+
+
+def expire_leases():
+    """Reclaim the jobs whose runs have crashed, without running any."""
+    conf.clock().advance(3600)
+    drain("unused")
+
+
+def freezes(handle, **options):
+    """Send the signal ``go``, run jobs until one meets a mismatch and return whether this job is frozen."""
+    with pytest.raises(StepMismatch):
+        finish(handle, **options)
+    return handle.refresh().state == "paused"
+
+
+def cancel_frozen(handle):
+    """Run all jobs, cancel this one once an accident has frozen it and run its compensations."""
+    assert finish(handle) == "paused"
+    handle.cancel()
+    drain(with_scheduled=True)
+    assert handle.refresh().state == "cancelled"
 
 
 def last_error(handle):

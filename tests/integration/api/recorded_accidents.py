@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from django_belay import step
 from django_belay.exceptions import JobError
 from tests.integration.api.accidents import down, refund, ship
-from tests.integration.api.programs import ado, deploy, do, done, failures, later
+from tests.integration.api.programs import ado, deploy, do, done, failures
 
 
 @step
@@ -185,14 +185,6 @@ def replaces_error(ctx):
             raise RuntimeError  # noqa: B904 - the error has only a context
     finally:
         ctx.step("unlock", lambda: None)
-
-
-def handles_child(ctx):
-    try:
-        ctx.call(deploy(lambda: ship(), "programs.child"))
-    except JobError:
-        ctx.call(later, "after")
-        raise
 
 
 async def handles_group(ctx):

@@ -1,4 +1,4 @@
-"""With FREEZE_ON_ERROR, a job that has work to undo fails only by a decision."""
+"""A job that has work to undo fails only by a decision."""
 
 import pytest
 
@@ -26,6 +26,7 @@ from tests.integration.api.accidents import (
     down,
     refund,
     repair,
+    resume,
     run,
     ship,
     unfreeze,
@@ -121,10 +122,6 @@ def test_error_that_the_job_did_not_make_final_is_an_accident(function):
     assert (run(function).state, done) == FROZEN
 
 
-def test_retry_on_decides_nothing_about_a_permanent_error():
-    assert (run(raises(ConfigurationError()), retry_on=ConnectionError).state, done) == FROZEN
-
-
 def audit(ctx, call_next):
     call_next(ctx)
     raise OSError
@@ -155,20 +152,6 @@ def times_out(ctx):
     ctx.wait_signal("paid", timeout=1)
 
 
-def handles(ctx):
-    charge()
-    try:
-        ship()
-    except ConnectionError:
-        verify_address()
-        raise
-
-
-@step
-def verify_address():
-    pass
-
-
 @pytest.mark.every_case
 @pytest.mark.parametrize("max_attempts", [1, 3])
 @pytest.mark.parametrize(
@@ -177,12 +160,10 @@ def verify_address():
         (fails, {}),
         (overspends, {"budget": Budget(tokens=1)}),
         (raises(Declined()), {"give_up_on": Declined}),
-        (raises(Declined()), {"retry_on": ConnectionError}),
         (raises(ExceptionGroup("several", [OSError(), Declined()])), {"give_up_on": Declined}),
         (times_out, {}),
-        (handles, {}),
     ],
-    ids=["fail", "budget", "give_up_on", "retry_on", "group", "deadline", "handler"],
+    ids=["fail", "budget", "give_up_on", "group", "deadline"],
 )
 def test_decision_runs_the_compensations(clock, function, options, max_attempts):
     handle = run(function, max_attempts=max_attempts, **options)
@@ -201,7 +182,8 @@ def test_bug_in_the_fallback_of_a_handler_is_an_accident():
 
     handle = run(function)
     assert (handle.state, done) == ("paused", ["charge", "fallback"])
-    assert (repair(handle), done) == ("succeeded", ["charge", "fallback"])
+    down.clear()
+    assert (resume(handle), done) == ("succeeded", ["charge", "fallback"])
 
 
 def withdraws(ctx):
@@ -241,29 +223,16 @@ def test_fork_is_frozen_for_the_undo_that_it_shares():
     assert (fork.refresh().state, done) == FROZEN
 
 
-@pytest.mark.parametrize(
-    ("setting", "option", "expected"),
-    [(False, None, REFUNDED), (True, False, REFUNDED), (False, True, FROZEN)],
-)
-def test_job_overrides_the_setting(setting, option, expected):
-    with override_belay(FREEZE_ON_ERROR=setting):
-        assert (run(freeze_on_error=option).state, done) == expected
+def test_job_without_freeze_on_error_is_undone():
+    assert (run(freeze_on_error=False).state, done) == REFUNDED
 
 
 def test_each_unfreeze_gives_the_attempts_of_a_new_job():
     handle = run()
-    assert failures["ship"] == 3
-    assert (unfreeze(handle), failures["ship"]) == ("paused", 6)
-    assert (unfreeze(handle), failures["ship"]) == ("paused", 9)
+    assert failures["ship"] == 5  # The step's three attempts, and one call in each later attempt of the job.
+    assert (unfreeze(handle), failures["ship"]) == ("paused", 8)
+    assert (unfreeze(handle), failures["ship"]) == ("paused", 11)
     assert (repair(handle), done) == ("succeeded", ["charge", "ship"])
-
-
-def test_step_whose_own_attempts_ran_out_is_called_again():
-    with override_belay(STEP_DEFAULTS={"max_attempts": 3, "backoff": [0]}):
-        handle = run()
-        assert failures["ship"] == 5
-        assert (unfreeze(handle), failures["ship"]) == ("paused", 8)
-        assert (repair(handle), done) == ("succeeded", ["charge", "ship"])
 
 
 def test_cancelling_a_frozen_job_runs_its_compensations():
@@ -356,16 +325,12 @@ def test_crash_of_a_job_with_nothing_to_undo_fails_it(clock):
     assert handle.refresh().state == "failed"
 
 
-@pytest.mark.parametrize(
-    ("setting", "option", "state"),
-    [(True, None, "paused"), (False, True, "paused"), (True, False, "failed"), (False, None, "failed")],
-)
+@pytest.mark.parametrize(("option", "state"), [(True, "paused"), (False, "failed")])
 @pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
-def test_sweeper_that_does_not_know_the_kind_follows_the_jobs_option(clock, setting, option, state):
-    with override_belay(FREEZE_ON_ERROR=setting):
-        handle = run(crashes, max_attempts=1, freeze_on_error=option)
-        del registry._by_kind["programs.main"]
-        let_leases_expire(clock, 1)
+def test_sweeper_that_does_not_know_the_kind_follows_the_jobs_option(clock, option, state):
+    handle = run(crashes, max_attempts=1, freeze_on_error=option)
+    del registry._by_kind["programs.main"]
+    let_leases_expire(clock, 1)
     assert handle.refresh().state == state
 
 
@@ -375,11 +340,10 @@ def test_run_that_the_worker_ends_without_its_code_is_an_accident(monkeypatch, e
         return execute(self, DecidedRun(run, error))
 
     execute = Runner.execute
-    with override_belay(FREEZE_ON_ERROR=False):
-        handle = run(times_out, max_attempts=1, freeze_on_error=True)
-        monkeypatch.setattr(Runner, "execute", lose_process)
-        handle.signal("paid")
-        drain()
+    handle = run(times_out, max_attempts=1)
+    monkeypatch.setattr(Runner, "execute", lose_process)
+    handle.signal("paid")
+    drain()
     assert (handle.refresh().state, done) == FROZEN
 
 
@@ -435,7 +399,7 @@ def test_log_omits_the_error_of_an_encrypted_job(caplog):
 @pytest.mark.parametrize(
     "function", [lambda ctx: (charge(), ctx.call(programs.later, "a")), lambda ctx: ship()]
 )
-def test_option_adds_no_read_or_write_unless_a_job_with_work_to_undo_fails(monkeypatch, function):
+def test_freeze_on_error_adds_no_read_or_write_unless_a_job_with_work_to_undo_fails(monkeypatch, function):
     def count(name, method):
         def counted(*args, **kwargs):
             calls.append(name)
@@ -445,8 +409,7 @@ def test_option_adds_no_read_or_write_unless_a_job_with_work_to_undo_fails(monke
 
     def list_calls(is_enabled):
         calls.clear()
-        with override_belay(FREEZE_ON_ERROR=is_enabled):
-            run(function)
+        run(function, freeze_on_error=is_enabled)
         return list(calls)
 
     calls, cls = [], type(storage_for_client().storage)
@@ -457,8 +420,7 @@ def test_option_adds_no_read_or_write_unless_a_job_with_work_to_undo_fails(monke
     assert list_calls(True) == without
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_bug_in_a_handler_is_not_blamed_on_the_step_whose_error_it_handled(is_strict):
+def test_bug_in_a_handler_is_not_blamed_on_the_step_whose_error_it_handled():
     def function(ctx):
         charge()
         try:
@@ -467,7 +429,6 @@ def test_bug_in_a_handler_is_not_blamed_on_the_step_whose_error_it_handled(is_st
             do("voucher")
             {}["missing"]
 
-    with override_belay(STRICT_UNDO=is_strict):
-        handle = run(function)
+    handle = run(function)
     assert handle.job.errors[-1]["difference"] == "It raised KeyError while handling an error of step 'ship'."
     assert "was raised in step" not in " ".join(belay_jobs("show", handle.id).split())

@@ -10,9 +10,9 @@ from decimal import Decimal
 
 import pytest
 
-from django_belay import current_context, get_job, job, step
+from django_belay import client, current_context, get_job, job, step
 from django_belay.db import storage_for_client
-from django_belay.exceptions import JobFailed, ResultTimeout
+from django_belay.exceptions import JobFailed, ResultTimeout, StepMismatch
 from django_belay.testing import drain, override_belay, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -161,10 +161,12 @@ def test_different_arguments_in_a_later_run_are_a_mismatch(encrypted):
         ctx.call(price.using(encrypted=encrypted), next(amounts))
         ctx.sleep("nap", 5)
 
-    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
-        handle = run(main)
-    assert handle.state == "failed"
-    assert handle.job.errors[0]["type"].endswith("StepMismatch")
+    with (
+        override_belay(ENCRYPTION_KEYS=[b"k" * 32]),
+        pytest.raises(StepMismatch, match="different arguments"),
+    ):
+        run(main)
+    [handle] = client.list_jobs(states=["paused"])
     assert len(children(handle)) == 1
 
 

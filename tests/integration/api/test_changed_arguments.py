@@ -13,7 +13,7 @@ from django_belay import step
 from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, do, done, finish, last_error, reported, start
+from tests.integration.api.programs import deploy, do, done, finish, freezes, last_error, start
 from tests.project_kind import User
 
 clock, old_records = programs.clock, programs.old_records
@@ -248,9 +248,10 @@ FOUND_BY_A_WORKER = first_of_several_rows, counter, list_for_a_later_step, ignor
 
 
 @each(*FOUND_BY_A_WORKER)
-def test_worker_reports_a_lost_change(function):
-    assert finish(start(function)) == "succeeded"
-    assert "changed its argument" in reported()
+def test_worker_freezes_a_job_that_has_lost_a_change(function):
+    handle = start(function)
+    assert freezes(handle)
+    assert "changed its argument" in last_error(handle)
 
 
 def list_that_the_job_reads():
@@ -345,7 +346,8 @@ def test_mismatch_names_the_step_that_inserted_the_instance(old_records):
         use(group)
         ctx.sleep("pause", 1)
 
-    assert finish(handle := start(main)) == "failed"
+    handle = start(main)
+    assert freezes(handle)
     assert "Step 'use#1' saved a new model instance" in last_error(handle)
 
 

@@ -8,7 +8,7 @@ import pytest
 from django_belay import client, current_context, step
 from django_belay.exceptions import JobError, LeaseLost, StepMismatch
 from django_belay.problems import find_problems
-from django_belay.testing import drain, override_belay
+from django_belay.testing import drain
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import (
     Declined,
@@ -100,7 +100,7 @@ def children():
 def test_unfreeze_retries_the_child_that_failed_by_accident(parent):
     handle = run(parent(define()))
     assert (handle.state, [one.state for one in children()], done) == ("paused", ["failed"], ["charge"])
-    assert (unfreeze(handle), failures["ship"]) == ("paused", 6)  # The child had three more attempts.
+    assert (unfreeze(handle), failures["ship"]) == ("paused", 8)  # The child had three more attempts.
     assert (repair(handle), done) == ("succeeded", ["charge", "ship"])
     assert len(children()) == 1
 
@@ -129,10 +129,6 @@ def test_one_decision_among_the_children_is_enough():
     assert (run(function).state, done) == ("failed", ["charge", "refund"])
 
 
-def test_retry_on_decides_nothing_about_a_child():
-    assert run(calls(define()), retry_on=ConnectionError).state == "paused"
-
-
 def test_parent_can_give_up_on_any_failed_child():
     assert (run(calls(define()), give_up_on=JobError).state, done) == ("failed", ["charge", "refund"])
 
@@ -144,7 +140,7 @@ def through_levels(leaf):
 
 def test_unfreeze_reaches_through_several_levels():
     handle = run(through_levels(define()))
-    assert (handle.state, unfreeze(handle), failures["ship"]) == ("paused", "paused", 6)
+    assert (handle.state, unfreeze(handle), failures["ship"]) == ("paused", "paused", 8)
     assert (repair(handle), done) == ("succeeded", ["charge", "ship"])
 
 
@@ -153,17 +149,17 @@ def test_decision_reaches_through_several_levels():
     assert (handle.state, done) == ("failed", ["charge", "refund"])
 
 
-def test_only_the_parent_needs_the_option():
-    with override_belay(FREEZE_ON_ERROR=False):
-        handle = run(through_levels(define()), freeze_on_error=True)
-        assert (handle.state, repair(handle)) == ("paused", "succeeded")
-        done.clear()
-        handle = run(calls(define(declines, give_up_on=Declined)), freeze_on_error=True)
-        assert (handle.state, done) == ("failed", ["charge", "refund"])
+def test_freeze_on_error_of_the_child_does_not_affect_its_parent():
+    handle = run(through_levels(define(freeze_on_error=False)))
+    assert (handle.state, repair(handle)) == ("paused", "succeeded")
+    done.clear()
+    handle = run(calls(define(declines, give_up_on=Declined, freeze_on_error=False)))
+    assert (handle.state, done) == ("failed", ["charge", "refund"])
 
 
-def test_failure_that_an_earlier_release_stored_is_decided_by_a_retry():
-    with override_belay(FREEZE_ON_ERROR=False):
+def test_failure_that_an_earlier_release_stored_is_decided_by_a_retry(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("django_belay.engine.endings.decision.DECISION", "unread")
         handle = deploy(spawns(define(declines, give_up_on=Declined))).enqueue()
         drain()
     assert "decision" not in children()[0].job.errors[-1]

@@ -9,16 +9,19 @@ from django.contrib.auth.models import Group
 
 from django_belay import Budget, Cost, client, current_context, step
 from django_belay.db import storage_for_client
-from django_belay.exceptions import Cancel, InvalidInput, LeaseLost, Timeout
+from django_belay.exceptions import Cancel, InvalidInput, LeaseLost, ReplayDiverged, Timeout
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import (
     ado,
+    cancel_frozen,
     cleanup_jobs,
     do,
+    do_in_retry,
     done,
     fail_once,
     finish,
+    freezes,
     last_error,
     later,
     reported,
@@ -59,7 +62,11 @@ def test_compensations_run_newest_first_and_without_a_replay(ending, clock):
     runs = []
     handle = start(lambda ctx: [runs.append(1), trip(ctx), ENDINGS[ending](ctx)], max_attempts=1)
     clock.advance(3600)
-    assert (finish(handle), done, runs) == ("cancelled" if ending == "cancel" else "failed", UNDONE, [1])
+    if ending in ("fail", "cancel"):
+        assert finish(handle) == ("cancelled" if ending == "cancel" else "failed")
+    else:
+        cancel_frozen(handle)
+    assert (done, runs) == (UNDONE, [1])
     assert [one.state for one in cleanup_jobs()] == ["succeeded"]
     assert not handle.retry().done
     with pytest.raises(InvalidInput, match="undone"):
@@ -104,7 +111,8 @@ def test_each_attempt_of_a_step_can_declare_its_own_compensation():
         current_context().on_abort(do, next(bookings))
         raise ConnectionError
 
-    assert (finish(start(lambda: book(), max_attempts=1)), done) == ("failed", [1, 0])
+    cancel_frozen(start(lambda: book(), max_attempts=1))
+    assert done == [1, 0]
 
 
 def test_drain_interrupts_a_step_that_declares_a_new_compensation_in_each_run():
@@ -117,15 +125,17 @@ def test_drain_interrupts_a_step_that_declares_a_new_compensation_in_each_run():
     assert finish(programs.deploy(lambda: book()).enqueue(), interrupt=True) == "succeeded"
 
 
-def test_changed_arguments_are_reported_and_not_compensated_twice():
-    finish(start(lambda ctx: [ctx.on_abort(do, ctx.attempt), 1 / 0]))
+def test_changed_arguments_freeze_the_job_and_are_not_compensated_twice():
+    handle = start(lambda ctx: [ctx.on_abort(do, ctx.attempt), 1 / 0])
+    assert freezes(handle)
+    assert "other arguments to ctx.on_abort()" in last_error(handle)
+    cancel_frozen(handle)
     assert done == [1]
-    assert "other arguments to ctx.on_abort()" in reported()
 
 
 def test_compensation_is_retried_although_its_job_had_one_attempt():
     def main(ctx):
-        ctx.on_abort(do, "a", flaky=True)
+        ctx.on_abort(do_in_retry, "a")
         ctx.on_abort(do, "b")
         raise ConnectionError
 
@@ -168,7 +178,7 @@ def test_saved_instances_are_loaded_when_the_compensation_runs(encrypted):
 
     def main(ctx):
         ctx.on_abort(remove_untyped, second)
-        ctx.on_abort(do, "flaky", flaky=True)  # Its retry replays the call that has deleted its row.
+        ctx.on_abort(do_in_retry, "flaky")  # Its retry replays the call that has deleted its row.
         ctx.on_abort(remove, first, [second], note=None, amount=Decimal("1.5"))
         ctx.wait_signal("go")
         ctx.fail("no")
@@ -188,7 +198,7 @@ def test_unsaved_instance_is_rejected():
 
 @override_belay(ENCRYPTION_KEYS=[b"k" * 32])
 def test_arguments_keep_their_types_and_are_encrypted_with_the_input():
-    finish(handle := start(lambda ctx: [ctx.on_abort(refund, Decimal("123.45")), 1 / 0], encrypted=True))
+    handle = start(lambda ctx: [ctx.on_abort(refund, Decimal("123.45")), ctx.fail("no")], encrypted=True)
     assert (done, reported()) == ([Decimal("123.45")], "")
     assert not [one for one in storage_for_client().storage.get_steps(handle.id) if b"123.45" in one.value]
 
@@ -217,7 +227,7 @@ def test_job_with_compensations_cannot_continue_as_new():
     assert "withdraw" in last_error(start(lambda ctx: [trip(ctx), ctx.continue_as_new()]))
 
 
-@pytest.mark.parametrize("source", [fail_once, step(fail_once)], ids=["plain code", "step"])
+@pytest.mark.parametrize("source", [fail_once, step(max_attempts=1)(fail_once)], ids=["plain code", "step"])
 @pytest.mark.parametrize("ending", ["raise", "raise from", "raise another", "fail"])
 def test_refunded_order_is_not_shipped(source, ending):
     def main(ctx):
@@ -237,25 +247,27 @@ def test_refunded_order_is_not_shipped(source, ending):
             raise
 
     assert (finish(handle := start(main)), done) == ("failed", ["charge", "refund"])
-    assert "fork" in handle.retry().reason.lower()
+    retried = handle.retry()
+    if ending == "raise another" and source is not fail_once:  # The step's failure stands.
+        assert (finish(handle), done) == ("failed", ["charge", "refund"])
+    else:
+        assert "fork" in retried.reason.lower()
     assert (finish(handle.fork("do#1")), done[2:]) == ("succeeded", ["charge", "ship"])
 
 
-def test_failure_in_a_fallback_is_retried():
-    def main(ctx):
+def test_failed_step_of_a_fallback_is_retried():
+    def main():
         do("first")
         try:
             Group.objects.get()
         except Group.DoesNotExist:
             do("create")
-            divmod(1, ctx.attempt - 1)
-            do("notify", flaky=True)
+            do_in_retry("notify")
 
     assert (finish(start(main)), done, reported()) == ("succeeded", ["first", "create", "notify"], "")
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_retry_after_a_step_in_finally_is_a_divergence(is_strict):
+def test_job_is_not_retried_after_a_step_in_finally():
     def main():
         do("lock")
         try:
@@ -263,11 +275,8 @@ def test_retry_after_a_step_in_finally_is_a_divergence(is_strict):
         finally:
             do("unlock")
 
-    with override_belay(STRICT_REPLAY=is_strict):
-        state = finish(start(main))
-    assert (state, "'do#2' while handling" in reported()) == (
-        ("failed", False) if is_strict else ("succeeded", True)
-    )
+    handle = start(main)
+    assert (finish(handle), handle.job.attempt, done, reported()) == ("failed", 1, ["lock", "unlock"], "")
 
 
 def book(ctx):
@@ -326,10 +335,11 @@ def test_cleanup_is_found_on_the_stack_of_the_wait(function):
     assert (finish(handle, limit=9), done, reported()) == ("cancelled", ["book", "release"], "")
 
 
-def test_cleanup_that_a_guard_skips_is_reported():
-    (handle := start(lambda ctx: done or book(ctx))).cancel()
-    finish(handle)
-    assert "cleanup did not reach 'do#1'" in reported()
+def test_cleanup_that_a_guard_skips_is_frozen():
+    start(lambda ctx: done or book(ctx)).cancel()
+    with pytest.raises(ReplayDiverged, match="cleanup did not reach 'do#1'"):
+        drain(with_scheduled=True)
+    assert [one.state for one in cleanup_jobs()] == ["paused"]
 
 
 @pytest.mark.needs_owner
@@ -350,7 +360,9 @@ def test_cleanup_job_does_no_forward_work(error, clock):
     (handle := start(main)).cancel()
     clock.advance(3600)
     assert (finish(handle), done) == ("cancelled", ["book", "release"])
-    assert "cancelled in the code after 'do#1'" in reported()
+    [cleanup] = cleanup_jobs()
+    assert cleanup.state == "failed"
+    assert "cancelled in the code after 'do#1'" in last_error(cleanup)
 
 
 def test_compensation_that_is_never_awaited_fails_the_job_before_it_parks():

@@ -14,7 +14,16 @@ from django_belay.engine.durable.history.steps import Steps
 from django_belay.exceptions import LeaseLost
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import cleanup_jobs, do, done, fail_once, finish, reported, start
+from tests.integration.api.programs import (
+    cancel_frozen,
+    cleanup_jobs,
+    do,
+    done,
+    fail_once,
+    finish,
+    reported,
+    start,
+)
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -56,6 +65,12 @@ def settle(handle, clock):
         drain(with_scheduled=True)
         clock.advance(3600)
     return finish(handle)
+
+
+def abort(handle, clock):
+    """Let a job fail, or cancel it if it is frozen."""
+    if settle(handle, clock) == "paused":
+        cancel_frozen(handle)
 
 
 def test_rolled_back_try_is_replaced_by_the_committed_one(stop, clock):
@@ -104,8 +119,9 @@ def test_call_of_an_api_is_still_compensated(charge, stop, clock):
             charge(ctx)
             stop()
 
-    state = settle(start(main, max_attempts=2), clock)
-    assert (state, done, reported()) == ("failed", ["charge", "refund"], "")
+    settle(handle := start(main, max_attempts=2), clock)
+    cancel_frozen(handle)
+    assert (done, reported()) == (["charge", "refund"], "")
 
 
 def test_child_job_is_still_compensated(stop, clock):
@@ -115,7 +131,8 @@ def test_child_job_is_still_compensated(stop, clock):
             ctx.on_abort(do, "refund")
             stop()
 
-    settle(start(main, max_attempts=1), clock)
+    settle(handle := start(main, max_attempts=1), clock)
+    cancel_frozen(handle)
     assert (done, reported()) == (["charge", "refund"], "")
 
 
@@ -129,7 +146,7 @@ def test_mixed_block_is_reported_unless_it_commits_later(attempts, stop, clock):
                 stop()
         ctx.fail("no")
 
-    settle(start(main, max_attempts=attempts), clock)
+    abort(start(main, max_attempts=attempts), clock)
     assert done == ["charge", "refund charge", "release None" if attempts == 1 else "release mine"]
     assert ("rolled back some steps" in reported()) == (attempts == 1)
 
@@ -152,7 +169,7 @@ def test_earlier_transaction_of_the_same_function_does_not_count():
         ctx.on_abort(release, reserve(name))
         do(name, flaky=name == "second")
 
-    finish(start(lambda ctx: [book(ctx, "first"), book(ctx, "second")], max_attempts=1))
+    cancel_frozen(start(lambda ctx: [book(ctx, "first"), book(ctx, "second")], max_attempts=1))
     assert done == ["first", "release first"]
 
 
@@ -188,7 +205,8 @@ def test_failing_commit_callback_is_not_a_rollback():
             transaction.on_commit(fail_once)
             ctx.on_abort(release, Group.objects.create(name="mine").pk)
 
-    assert (finish(start(main, max_attempts=1)), done, reported()) == ("failed", ["release mine"], "")
+    cancel_frozen(start(main, max_attempts=1))
+    assert (done, reported()) == (["release mine"], "")
 
 
 def test_worker_that_dies_directly_after_the_commit_keeps_the_compensation(clock, monkeypatch):
@@ -198,7 +216,9 @@ def test_worker_that_dies_directly_after_the_commit_keeps_the_compensation(clock
         raise LeaseLost
 
     monkeypatch.setattr(Steps, "record_block_result", lambda *_: None)
-    assert (settle(start(main, max_attempts=1), clock), done) == ("failed", ["release mine"])
+    settle(handle := start(main, max_attempts=1), clock)
+    cancel_frozen(handle)
+    assert done == ["release mine"]
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
@@ -212,7 +232,7 @@ def test_withdrawal_is_rolled_back_too(attempts, stop, clock):
                 stop()
         ctx.fail("no")
 
-    settle(start(main, max_attempts=attempts), clock)
+    abort(start(main, max_attempts=attempts), clock)
     assert done == (["undo"] if attempts == 1 else [])
 
 

@@ -13,7 +13,7 @@ from django_belay import client, current_context, job, step
 from django_belay.batches import Batch
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.calls import side_effects
-from django_belay.exceptions import LeaseLost, Snooze
+from django_belay.exceptions import LeaseLost, ReplayDiverged, Snooze
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import JobFilter
 from django_belay.testing import drain, override_belay, simulated_time
@@ -50,6 +50,14 @@ def finish(function, **options):
     report = drain("default", with_scheduled=True)
     assert handle.refresh().state == "succeeded", report
     return handle
+
+
+def freeze(function):
+    """Run a job that makes other enqueues when it resumes."""
+    handle = start(function, max_attempts=1)
+    with pytest.raises(ReplayDiverged, match="where an earlier run made a different call"):
+        drain("default", with_scheduled=True)
+    assert handle.refresh().state == "paused"
 
 
 def sent_jobs():
@@ -173,7 +181,7 @@ def test_calls_that_differ_only_in_an_option_are_told_apart(option):
             send.using(**{option: {"tenant": tenant} if option == "meta" else tenant}).enqueue(1)
         ctx.sleep("nap", 5)
 
-    finish(main)
+    freeze(main)
     assert sent() == [1, 1, 1]
 
 
@@ -231,18 +239,16 @@ def test_equal_call_at_a_later_point_is_not_taken_for_a_skipped_one():
     assert sent() == [1, 1]
 
 
-def test_changed_arguments_are_enqueued_with_a_warning(caplog):
-    pending = iter([[1, 2], [2, 3], [3]])
+def test_changed_arguments_freeze_the_job():
+    pending = iter([[1, 2], [2, 3]])
 
     def main(ctx):
         for value in next(pending):
             send.enqueue(value)
         ctx.sleep("a", 5)
-        ctx.sleep("b", 5)
 
-    finish(main)
+    freeze(main)
     assert sent() == [1, 2, 3]
-    assert caplog.text.count("where an earlier run made a different call") == 1
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
@@ -396,7 +402,7 @@ def test_generated_id_that_the_job_has_read_is_never_replaced():
         flow.enqueue()
         ctx.sleep("a", 5)
 
-    finish(main)
+    freeze(main)
     assert {row.workflow_id for row in sent_jobs()} == set(ids)
 
 

@@ -12,7 +12,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import ChildrenFailed, JobError, JobFailed
 from django_belay.testing import override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import do, done, finish, last_error, start
+from tests.integration.api.programs import do, do_in_retry, done, finish, last_error, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -297,7 +297,7 @@ def test_retried_parent_reads_its_erased_records():
             step(fails)(ctx, "Ada B")
         except ChildrenFailed as error:
             done.append((str(error.failures[0]).rpartition(": ")[2], error.failures[0].errors[-1]["error"]))
-        do("rest", flaky=True)
+        do_in_retry("rest")
 
     parent = start(main, max_attempts=1)
     get_child("Ada B").erase_payload()

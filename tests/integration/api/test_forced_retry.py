@@ -81,7 +81,9 @@ def test_call_does_not_get_the_result_of_the_handlers_child(fail):
 @pytest.mark.parametrize("point", ["fail_once#2", "$spawn:child#1"])
 def test_recorded_failure_offers_the_fork_that_runs_it_again(fail, point):
     child = deploy(fail_once, "child", max_attempts=1)
-    handle = fail(lambda ctx: deliver((lambda: ctx.call(child)) if "$" in point else step(fail_once)))
+    handle = fail(
+        lambda ctx: deliver((lambda: ctx.call(child)) if "$" in point else step(max_attempts=1)(fail_once))
+    )
     for force in (False, True):
         assert f"belay_jobs fork {handle.id} --from-step {point!r}" in handle.retry(force=force).reason
     assert (finish(handle.fork(point)), done) == ("succeeded", ["prepare", "error"])
@@ -107,5 +109,7 @@ def test_refund_is_named_although_another_step_precedes_it():
 
 
 def test_compensated_job_cannot_be_forced(fail):
-    handle = fail(lambda ctx: [ctx.on_abort(do, "refund"), deliver()])
+    handle = fail(
+        lambda ctx: [ctx.on_abort(do, "refund"), deliver(handler=lambda: [do("error"), ctx.fail("no")])]
+    )
     assert handle.retry(force=True).reason.startswith("its work was undone")

@@ -8,7 +8,7 @@ import pytest
 from django_belay import step
 from tests.integration.api import forced_retry_helpers, programs
 from tests.integration.api.forced_retry_helpers import deliver, with_several_calls
-from tests.integration.api.programs import ado, do, done, fail_once, finish, last_error, start
+from tests.integration.api.programs import ado, do, done, fail_once, finish, freezes, last_error, start
 
 clock, fail = programs.clock, forced_retry_helpers.fail
 
@@ -48,7 +48,7 @@ def test_enqueue_after_a_later_step_is_not_taken_for_the_handlers(fail):
 def test_longer_handler_of_an_earlier_release_leads_to_a_fork(fail):
     handle = fail(lambda: [deliver(handler=lambda: [do("error"), do("log")]), do("done")])
     handle.retry(force=True)
-    assert finish(handle) == "failed"
+    assert freezes(handle)
     assert "from 'do#2' instead, fork it" in last_error(handle)
     assert (finish(handle.fork("do#2")), done) == ("succeeded", ["prepare", "error", "log", "done"])
 
@@ -118,10 +118,11 @@ def test_step_in_finally_runs_again():
 
 def test_steps_before_the_handler_must_still_match():
     (handle := start(lambda ctx: [do("first"), do(ctx.attempt), deliver()])).retry(force=True)
-    assert (finish(handle), done) == ("failed", ["first", 1, "prepare", "error"])
+    assert (freezes(handle), done) == (True, ["first", 1, "prepare", "error"])
     assert "different value" in last_error(handle)
 
 
 def test_replayed_failure_offers_its_fork():
-    finish(handle := start(lambda ctx: deliver(step(fail_once), lambda: ctx.sleep("pause", 1))))
+    work = step(max_attempts=1)(fail_once)
+    finish(handle := start(lambda ctx: deliver(work, lambda: ctx.sleep("pause", 1))))
     assert "fork('fail_once#2')" in handle.retry(force=True).reason

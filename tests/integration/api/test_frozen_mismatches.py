@@ -155,9 +155,10 @@ def test_job_with_more_attempts_than_stored_errors_is_frozen():
     assert break_job(max_attempts=55).state == "paused"
 
 
-def test_real_failure_is_still_undone():
+def test_exception_after_the_recorded_calls_is_an_accident():
     handle = break_job(new=lambda ctx: [buy(ctx), 1 / 0])
-    assert (handle.state, done) == ("failed", ["charge", "ship", "refund"])
+    assert (handle.state, done) == ("paused", ["charge", "ship"])
+    assert handle.job.errors[-1]["accident"] is True
 
 
 def reads_missing_setting(ctx):
@@ -172,20 +173,13 @@ def misreads_result(ctx):
 def test_release_that_raises_before_the_recorded_calls_is_a_mismatch(new):
     handle = break_job(new=new)
     assert (handle.state, done) == ("paused", ["charge"])
+    assert "accident" not in handle.job.errors[-1]
     assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
 
 
 def test_error_that_the_job_gives_up_on_is_a_real_failure():
     handle = break_job(new=reads_missing_setting, give_up_on=AttributeError)
     assert (handle.state, done) == ("failed", ["charge", "refund"])
-
-
-def test_exception_after_the_recorded_calls_is_a_real_failure():
-    def declined(ctx):
-        buy(ctx)
-        raise LookupError
-
-    assert (break_job(declined, declined).state, done) == ("failed", ["charge", "ship", "refund"])
 
 
 def test_exception_beside_a_task_that_got_further_is_a_real_failure():

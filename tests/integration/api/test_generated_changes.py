@@ -1,6 +1,6 @@
 """The data and the deployment change between the runs of generated jobs.
 
-A job whose work differs from that of plain Python has failed or is reported. A deterministic job never is.
+A job whose work differs from that of plain Python is frozen, failed or reported. A deterministic job never is.
 That holds whether its runs park or wait in place.
 """
 
@@ -8,6 +8,7 @@ import os
 import random
 from collections import Counter
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from unittest import mock
@@ -17,6 +18,7 @@ from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 
 from django_belay import client, step
+from django_belay.exceptions import StepMismatch
 from django_belay.testing import _drain, drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish
@@ -173,7 +175,7 @@ def stays(monkeypatch, clock):
 
 
 def run(seed, is_deterministic):
-    """Return whether the job did the work of plain Python, and whether it failed or was reported."""
+    """Return whether the job did the work of plain Python, and whether it was stopped or reported."""
     done.clear()
     programs.failures.clear()
     program, plain, durable = generate(random.Random(seed)), Plain(seed), Durable(seed, is_deterministic)
@@ -181,10 +183,12 @@ def run(seed, is_deterministic):
     handle = deploy(
         lambda ctx: durable.main(ctx, program), max_attempts=9, retry_on=ConnectionError, wait_in_place=3600
     ).enqueue()
-    while (state := finish(handle, interrupt=is_deterministic and seed % 4 == 0)) == "awaiting":
-        handle.signal(handle.job.await_name)
+    with suppress(StepMismatch):  # drain() raises the error that has frozen a job.
+        while finish(handle, interrupt=is_deterministic and seed % 4 == 0) == "awaiting":
+            handle.signal(handle.job.await_name)
+    drain(with_scheduled=True)  # The jobs that it had enqueued by then.
     is_reported = client.clear_signal("$diverged", "programs.main")
-    return Counter(done) == Counter(plain.work), state != "succeeded" or is_reported
+    return Counter(done) == Counter(plain.work), handle.refresh().state != "succeeded" or is_reported
 
 
 @pytest.mark.needs_owner

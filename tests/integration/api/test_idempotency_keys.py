@@ -1,7 +1,6 @@
 """An unfinished call keeps its idempotency key when a deployment moves it, and two calls never share one."""
 
 import asyncio
-import itertools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -12,16 +11,16 @@ from django.db import IntegrityError, connection, transaction
 
 from django_belay import apatched, client, current_context, current_step, patched, step
 from django_belay.engine.durable.calls import keys
-from django_belay.exceptions import Cancel, Fail, StepMismatch
+from django_belay.exceptions import Cancel, Fail, LeaseLost, StepMismatch
 from django_belay.records.reserved import CALL_KEY
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, done, finish, last_error, reported, start
+from tests.integration.api.programs import ado, deploy, do, done, expire_leases, last_error, reported
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
 
-#: The order and the key of each request, and the numbers of the requests that get no answer.
+#: The order and the key of each request, and the numbers of the requests during which the worker dies.
 requests, unanswered = [], set()
 
 
@@ -36,7 +35,19 @@ def service(monkeypatch):
 def send(order):
     requests.append((order, current_step().idempotency_key))
     if len(requests) in unanswered:
-        raise TimeoutError
+        raise LeaseLost
+
+
+def start(function, **options):
+    handle = programs.start(function, **options)
+    expire_leases()
+    return handle
+
+
+def finish(handle):
+    while (state := programs.finish(handle)) == "running":
+        expire_leases()
+    return state
 
 
 def sent():
@@ -53,6 +64,7 @@ def rerun(clock, function):
     deploy(function, max_attempts=5)
     clock.advance(2)
     drain()
+    expire_leases()
 
 
 @step
@@ -104,7 +116,8 @@ async def apay(order):
 
 @step(undo=refund)
 def book(order):
-    programs.fail_once()
+    if not done:
+        raise LeaseLost
     return "booked"
 
 
@@ -191,7 +204,7 @@ def test_guard_is_true_after_a_task_that_has_abandoned_a_call():
 @pytest.mark.parametrize("state", ["usable", "failed", pytest.param("read-only", marks=pytest.mark.postgres)])
 @pytest.mark.every_case
 def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state, field):
-    @step
+    @step(max_attempts=1)  # The record of a retry would also make the guard false.
     def upload():
         info = current_step()
         with transaction.atomic():
@@ -214,7 +227,7 @@ def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state
 def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks, failure):
     attempts, timeouts = list(asks), []
 
-    @step
+    @step(max_attempts=1)  # The record of a retry would also make the guard false.
     async def fetch(token):
         if attempts.pop(0):
             assert current_step().idempotency_key
@@ -236,6 +249,18 @@ def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks
         rerun(clock, old)
     deploy(new)
     assert (finish(handle), attempts, handle.result()) == ("succeeded", [], not any(asks))
+
+
+def test_step_that_has_been_retried_keeps_its_position():
+    @step
+    def time_out():
+        send("a")
+        raise TimeoutError
+
+    unanswered.clear()
+    handle = start(lambda: time_out())
+    deploy(lambda: [do("screen"), time_out()])
+    assert (programs.freezes(handle), sent(), done) == (True, ["a1"] * 3, [])
 
 
 def test_rollback_after_a_guarded_removal():
@@ -290,21 +315,6 @@ def test_concurrent_calls_take_their_keys_along():
     handle = start(gather("a", "b"))
     deploy(gather("c", "b", "a"))
     assert (finish(handle), sorted(sent())) == ("succeeded", sorted(sent()[:2] * 2 + ["c3"]))
-
-
-def test_arguments_may_differ_between_runs():
-    notes = itertools.count()
-    unanswered.add(2)
-    handle = start(lambda: charge("a", next(notes)))
-    assert (finish(handle), sent(), reported()) == ("succeeded", ["a1"] * 3, "")
-
-
-def test_unguarded_call_of_the_same_step_is_reported():
-    """It cannot be told from a call whose arguments differ between runs."""
-    handle = start(lambda: charge("a"))
-    deploy(lambda: [charge("b"), charge("a")])
-    assert (finish(handle), sent()) == ("succeeded", ["a1", "b1", "a2"])
-    assert "'charge#2' has the arguments that 'charge#1' had" in reported()
 
 
 @step
@@ -362,17 +372,12 @@ def test_key_is_that_of_earlier_releases():
 
 
 @pytest.mark.parametrize(("answers", "result"), [(True, "paid"), (False, None)])
-def test_moved_call_is_undone_once(answers, result):
-    def new():
-        do("screen")
-        with suppress(TimeoutError):
-            pay("a")
-        raise Fail("out of stock")
-
+def test_moved_call_is_undone_once(clock, answers, result):
     unanswered.update([] if answers else [2])
     handle = start(lambda: pay("a"))
-    deploy(new)
-    assert (finish(handle), done) == ("failed", ["screen", f"refund a {result}"])
+    rerun(clock, lambda ctx: [do("screen"), pay("a"), ctx.wait_signal("go")])
+    handle.cancel()
+    assert (finish(handle), done) == ("cancelled", ["screen", f"refund a {result}"])
 
 
 def test_moved_call_is_undone_if_the_job_fails_before_it():
@@ -387,7 +392,7 @@ def test_moved_call_is_undone_if_the_job_fails_before_it():
 
 def test_refusal_of_a_moved_call_does_not_cover_its_unanswered_attempt():
     handle = start(lambda: decline("a"), max_attempts=2)
-    deploy(lambda: [do("screen"), decline("a")])
+    deploy(lambda: [do("screen"), decline("a")], give_up_on=PermissionError)
     assert (finish(handle), sent(), done) == ("failed", ["a1", "a1"], ["screen", "refund a None"])
 
 
@@ -444,6 +449,7 @@ def test_handler_keeps_its_key_in_a_cleanup_job(clock):
 
     start(job()).cancel()
     drain()
+    expire_leases()
     rerun(clock, job("screen"))
     assert (sent(), done) == (["a1", "a1"], ["screen"])
 
@@ -496,14 +502,15 @@ def renamed(order):
 def release(order): ...
 
 
-@step(undo=release, no_effect_on=TimeoutError)
+@step(undo=release, no_effect_on=PermissionError, max_attempts=1)
 def declined(order):
-    send(order)
+    assert current_step().idempotency_key
+    raise PermissionError
 
 
 @pytest.mark.parametrize(
     ("old", "new", "is_reported"),
-    [(charge, renamed, True), (charge, charge, False), (declined, renamed, False)],
+    [(charge, do, True), (charge, charge, False), (declined, renamed, False)],
 )
 def test_unanswered_call_that_is_never_repeated_is_reported(clock, old, new, is_reported):
     handle = start(lambda: old("a"))

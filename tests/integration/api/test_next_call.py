@@ -233,7 +233,7 @@ def test_call_without_a_result(clock, target, around, expected):
     handle = start(lambda: around(target) if around else target())
     deploy(lambda: answers.append((next_call_was(target), next_call_was(charge))))
     replay(handle.id)
-    assert answers == [(expected, False)]
+    assert set(answers) == {(expected, False)}
 
 
 @pytest.mark.parametrize("begin", ["spawn", "enqueue"])

@@ -12,29 +12,21 @@ from django_belay.models import Job
 from django_belay.records.step_history import Header
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
-from tests.integration.api.accidents import charge, down, repair, run, ship, unfreeze
+from tests.integration.api.accidents import charge, down, resume, run, ship
 from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, later
 from tests.integration.api.recorded_accidents import (
     aship,
     child_in_task,
     gathers,
-    handles_child,
-    handles_group,
     has_bug,
     in_finally,
-    in_manager,
     in_pool,
     in_task,
     in_with,
-    lock,
-    names_step,
-    nested,
     nested_twice,
     paid,
-    parks,
     raises_result,
     reads_time,
-    replaces_error,
     suppresses_later_failure,
     waits_for_child,
 )
@@ -42,9 +34,14 @@ from tests.integration.api.recorded_accidents import (
 clock, outage = programs.clock, accidents.outage
 
 
+def repair(handle):
+    down.clear()
+    return resume(handle)
+
+
+#: ``test_stated_decisions.py`` has the usual handlers.
 SHAPES = [
-    in_finally, in_with, has_bug, nested, nested_twice, parks, reads_time, suppresses_later_failure,
-    waits_for_child, raises_result, in_pool, in_task, gathers, child_in_task,
+    has_bug, nested_twice, reads_time, suppresses_later_failure, raises_result, in_pool, in_task, gathers, child_in_task,
 ]  # fmt: skip
 
 
@@ -55,13 +52,13 @@ def test_job_is_frozen_and_resumes_without_repeating_work(shape, is_child):
     child = deploy(shape, "programs.middle")
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
     assert (handle.state, done) == ("paused", ["start", "after"])
-    assert (unfreeze(handle), done) == ("paused", ["start", "after"])
+    assert (resume(handle), done) == ("paused", ["start", "after"])
     assert client.replay(handle.id).divergences == []
     assert (repair(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
     assert client.replay(handle.id).agrees
 
 
-@pytest.mark.parametrize("shape", [in_with, nested, waits_for_child, in_task, gathers])
+@pytest.mark.parametrize("shape", [waits_for_child, in_task, gathers])
 def test_resumed_job_survives_a_crash_at_every_call(shape):
     handle = run(paid(shape))
     down.clear()
@@ -70,7 +67,7 @@ def test_resumed_job_survives_a_crash_at_every_call(shape):
     assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
 
 
-@pytest.mark.parametrize("shape", [in_finally, nested, waits_for_child, in_task])
+@pytest.mark.parametrize("shape", [waits_for_child, in_task])
 def test_cancelling_the_frozen_job_runs_only_its_compensations(shape):
     handle = run(paid(shape))
     down.clear()
@@ -80,33 +77,15 @@ def test_cancelling_the_frozen_job_runs_only_its_compensations(shape):
     assert {one.state for one in cleanup_jobs()} == {"succeeded"}
 
 
-def test_only_the_parent_needs_the_option():
-    with override_belay(FREEZE_ON_ERROR=False):
-        child = deploy(in_with, "programs.child")
-        handle = run(paid(lambda ctx: ctx.call(child)), freeze_on_error=True)
-        assert (handle.state, repair(handle)) == ("paused", "succeeded")
+def test_freeze_on_error_of_the_child_does_not_affect_its_parent():
+    child = deploy(in_with, "programs.child", freeze_on_error=False)
+    handle = run(paid(lambda ctx: ctx.call(child)))
+    assert (handle.state, repair(handle)) == ("paused", "succeeded")
 
 
-def test_without_the_option_the_job_fails():
-    with override_belay(FREEZE_ON_ERROR=False):
-        handle = run(paid(in_finally))
+def test_job_without_freeze_on_error_fails():
+    handle = run(paid(in_finally), freeze_on_error=False)
     assert (handle.state, done) == ("failed", ["start", "after", "refund"])
-
-
-def test_call_keeps_its_idempotency_key():
-    @step
-    def pay_out():
-        keys.append(current_step().idempotency_key)
-        if down:
-            raise ConnectionError
-
-    def shape(ctx):
-        with lock():
-            pay_out()
-
-    keys = []
-    assert repair(run(paid(shape))) == "succeeded"
-    assert keys == [keys[0]] * 2
 
 
 def test_one_unfreeze_runs_all_failed_calls_again_and_passes_over_their_report():
@@ -180,7 +159,7 @@ def test_second_failure_stands_once_the_job_has_handled_it():
 
     handle = run(paid(in_with))
     deploy(paid(falls_back))
-    assert unfreeze(handle) == "awaiting"
+    assert resume(handle) == "awaiting"
     down.clear()
     assert (programs.finish(handle), done) == ("succeeded", ["start", "after", "post", "end"])
 
@@ -201,6 +180,20 @@ def in_finally_of(call):
             ship()
         finally:
             call(ctx) if down else None
+
+    return shape
+
+
+def before_raising(call):
+    def shape(ctx):
+        errors = []
+        try:
+            ship()
+        except ConnectionError as error:
+            errors.append(error)
+        if errors:
+            call()
+            raise errors[0]
 
     return shape
 
@@ -243,8 +236,8 @@ UNSAFE = {
     "enqueue": in_finally_of(lambda ctx: (later.enqueue("after"), do("closed"))),
     "compensation": in_finally_of(lambda ctx: (do("capture"), ctx.on_abort(do, "void"))),
     "undo": in_finally_of(lambda ctx: charge()),
-    "key": in_finally_of(lambda ctx: pay_out()),
-    "nested key": in_finally_of(lambda ctx: settle()),
+    "key": before_raising(pay_out),
+    "nested key": before_raising(settle),
     "child": in_finally_of(lambda ctx: ctx.call(later, "after")),
     "loop": collects_errors,
 }
@@ -262,9 +255,10 @@ def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_
     assert (repair(handle), done, "refund" in done) == (state, before, False)
 
 
-@pytest.mark.parametrize("call", [pay_out, settle, charge])
-def test_bug_that_a_keyed_call_has_followed_needs_review(call):
-    assert run(paid(after_bug(call))).job.errors[-1]["needs_review"] is True
+@pytest.mark.parametrize(("call", "needs_review"), [(pay_out, False), (settle, False), (charge, True)])
+def test_bug_needs_review_if_its_handler_has_called_a_step_with_an_undo(call, needs_review):
+    entry = run(paid(after_bug(call))).job.errors[-1]
+    assert (entry["handler_step"], entry.get("needs_review", False)) == (call.__name__, needs_review)
 
 
 def test_key_that_an_earlier_release_recorded_needs_review(monkeypatch):
@@ -310,7 +304,7 @@ def test_fixed_bug_does_not_deliver_ahead_of_the_refund_that_followed_it(is_chil
         repair(handle)
     assert done == ["start", "after"]
     deploy(repaired, "programs.middle") if is_child else deploy(paid(repaired))
-    assert (unfreeze(handle), done) == ("succeeded", ["start", "after", "end"])
+    assert (resume(handle), done) == ("succeeded", ["start", "after", "end"])
 
 
 def test_fork_finishes_a_job_that_unfreezing_does_not():
@@ -319,12 +313,3 @@ def test_fork_finishes_a_job_that_unfreezing_does_not():
     fork = handle.fork("ship#2", replace=True)
     drain(with_scheduled=True)
     assert (fork.refresh().state, done) == ("succeeded", ["start", "pay", "ship", "end"])
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize("shape", [in_manager, names_step, replaces_error, handles_child, handles_group])
-def test_except_block_that_calls_a_step_decides(shape, is_child):
-    child = deploy(shape, "programs.middle")
-    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
-    assert (handle.state, done) == ("failed", ["start", "after", "refund"])

@@ -19,7 +19,7 @@ from django_belay.management.commands import belay_replay
 from django_belay.registry import registry
 from django_belay.testing import drain
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, done, start
+from tests.integration.api.programs import ado, deploy, do, do_in_retry, done, start
 
 clock = programs.clock
 
@@ -265,7 +265,7 @@ def backoff(ctx):
 
 def handled(ctx):
     try:
-        do("charge", flaky=True)
+        do_in_retry("charge")
     except ConnectionError:
         do("invoice")
     while ctx.receive().payload:
@@ -306,7 +306,7 @@ def test_enqueue_that_was_rolled_back_is_no_difference():
         with transaction.atomic():
             programs.later.enqueue("mail")
             do("charge")
-            do("ship", flaky=True)
+            do_in_retry("ship")
 
     assert start(function, backoff=[3600]).refresh().state == "ready"
     assert check()["agrees"]
@@ -443,7 +443,7 @@ def test_unchecked_jobs_are_reported_apart_from_mismatches(monkeypatch, has_mism
 
 
 def no_longer_handles(ctx):
-    do("charge", flaky=True)
+    do_in_retry("charge")
 
 
 def waits_too_long(ctx):
@@ -481,7 +481,7 @@ def rolls_back(ctx, first="pack"):
     with transaction.atomic():
         insert()
         do("charge")
-        do("ship", flaky=True)
+        do_in_retry("ship")
 
 
 @pytest.mark.needs_owner
@@ -500,7 +500,7 @@ def test_fork_that_waits_for_its_original_is_no_difference():
         do("charge")
         if ctx.id == original.id:
             do("ship")
-            ctx.on_abort(do, "undo", flaky=True)
+            ctx.on_abort(do_in_retry, "undo")
             ctx.wait_signal("go")
 
     original = deploy(function).enqueue()

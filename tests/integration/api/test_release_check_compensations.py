@@ -167,7 +167,9 @@ def test_withdrawn_undo_may_move():
     assert_check_predicts_cleanup(handle, None, refunds=0)
 
 
-FLAKY = MONEY.replace('return "ch_1"', 'fail_once()\n    return "ch_1"')
+FLAKY = MONEY.replace('return "ch_1"', 'fail_once()\n    return "ch_1"').replace(
+    "=refund", "=refund, backoff=[60]"
+)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from django_belay import step
 from django_belay.engine.durable.running_job import note_task_sent
 from django_belay.testing import drain
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, fail_once, finish, reported, start
+from tests.integration.api.programs import ado, deploy, do, do_in_retry, fail_once, finish, reported, start
 
 clock = programs.clock
 WARNING = (
@@ -21,7 +21,7 @@ def send():
 def between_steps():
     do("charge")
     send()
-    do("ship", flaky=True)
+    do_in_retry("ship")
 
 
 def before_a_wait(ctx):

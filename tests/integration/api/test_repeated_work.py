@@ -21,7 +21,7 @@ from django_belay import (
 )
 from django_belay.engine.durable.calls import keys
 from django_belay.engine.durable.concurrency import activity
-from django_belay.exceptions import Cancel, Fail, StepMismatch
+from django_belay.exceptions import Cancel, Fail, LeaseLost
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.accidents import belay_jobs
@@ -29,9 +29,12 @@ from tests.integration.api.programs import (
     ado,
     deploy,
     do,
+    do_in_retry,
     done,
+    expire_leases,
     fail_once,
     finish,
+    freezes,
     last_error,
     later,
     reported,
@@ -41,8 +44,8 @@ from tests.integration.api.programs import (
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
 
-#: The first key of each payment, and the payments whose next request gets no answer.
-paid, unanswered = {}, set()
+#: The first key of each payment, and the errors of the payments that get no answer.
+paid, unanswered = {}, {}
 
 
 @pytest.fixture(autouse=True)
@@ -56,18 +59,11 @@ def service(monkeypatch):
 def send(what):
     paid.setdefault(current_step().idempotency_key, what)
     if what in unanswered:
-        unanswered.remove(what)
-        raise TimeoutError
+        raise unanswered[what]
 
 
 def payments():
     return sorted(paid.values())
-
-
-def freezes(handle):
-    with pytest.raises(StepMismatch):
-        finish(handle)
-    return handle.refresh().state == "paused"
 
 
 def resume(handle, function):
@@ -254,7 +250,7 @@ def rolled_back(guard):
 
 def after_caught_named_step(guard):
     with suppress(ConnectionError):
-        current_context().step("optional", step(name="inner")(lambda: fail_once(object())))
+        current_context().step("optional", step(name="inner", max_attempts=1)(lambda: fail_once(object())))
     guard()
     call("a")
     wait()
@@ -273,7 +269,7 @@ def beside_thread(guard):
     guard()
     has_spawned = threading.Event()
     with ThreadPoolExecutor() as pool:
-        future = pool.submit(step(name="slow")(lambda: [has_spawned.wait(10), fail_once()]))
+        future = pool.submit(step(name="slow", max_attempts=1)(lambda: [has_spawned.wait(10), fail_once()]))
         spawn("a")
         has_spawned.set()
         future.result()
@@ -290,7 +286,7 @@ def after_recovered_named_step(guard):
 
 def after_caught_call_in_pool(guard):
     with ThreadPoolExecutor() as pool, suppress(ConnectionError):
-        pool.submit(do, "optional", flaky=True).result()
+        pool.submit(do_in_retry, "optional").result()
     guard()
     call("a")
     wait()
@@ -310,7 +306,7 @@ def named_step_on_retry(guard):
 
 
 def named_step_on_retry_of_step(guard):
-    @step(max_attempts=2, backoff=[1])
+    @step(max_attempts=2, backoff=[60])
     def settle():
         if current_step().attempt > 1:
             current_context().step("alert", int)
@@ -360,7 +356,7 @@ def test_guard_before_concurrent_tasks_can_be_removed(shape):
         async def main(ctx):
             has_spawned = asyncio.Event()
 
-            @step
+            @step(max_attempts=1)
             async def slow():
                 await has_spawned.wait()
                 fail_once()
@@ -420,9 +416,13 @@ def test_cancellation_handler_runs_under_old_code():
     assert (payments(), done) == (["fee"], ["hold"])
 
 
-def start_unanswered(function, **options):
-    unanswered.add("host")
-    return start(function, **options)
+def start_unanswered(function, error=LeaseLost, **options):
+    """Start a job whose payment to the host gets no answer. By default, that is because the worker dies."""
+    unanswered["host"] = error
+    handle = start(function, **options)
+    unanswered.clear()
+    expire_leases()
+    return handle
 
 
 def pay_by_other_means(what):
@@ -513,7 +513,7 @@ class TestUnanswered:
 
     @pytest.mark.parametrize("shape", ["await", "gather"])
     def test_async_failure_before_the_key_leaves_the_change_revertible(self, shape):
-        @step(max_attempts=3, backoff=[1])
+        @step(max_attempts=3, backoff=[60])
         async def flaky(what):
             fail_once()
             send(what)
@@ -531,7 +531,7 @@ class TestUnanswered:
         assert (resume(handle, job(apay)), payments()) == ("succeeded", ["host"])
 
     def test_added_step_without_a_key_gets_its_attempts(self):
-        @step(max_attempts=3, backoff=[1])
+        @step(max_attempts=3, backoff=[60])
         def screen():
             done.append(current_step().attempt)
             raise ConnectionError
@@ -551,9 +551,9 @@ class TestUnanswered:
         """A rename looks like an attempt that takes another branch, which must not freeze the job."""
 
         def job(work):
-            return lambda: [step(name="settle", max_attempts=2, backoff=[1])(lambda: work("host"))(), wait()]
+            return lambda: [step(name="settle", max_attempts=2, backoff=[60])(lambda: work("host"))(), wait()]
 
-        handle = start_unanswered(job(old))
+        handle = start_unanswered(job(old), TimeoutError)
         deploy(job(new or old))
         assert finish(handle) == "succeeded"
         assert ("#1', which never finished" in reported()) == is_reported
@@ -688,7 +688,7 @@ class TestUnanswered:
         assert resume(handle, lambda: [do("hold"), child("host"), wait()]) == "succeeded"
 
     def test_next_attempt_of_a_step_need_not_reach_its_child_job(self):
-        @step(max_attempts=2, backoff=[1])
+        @step(max_attempts=2, backoff=[60])
         def either():
             if current_step().attempt == 1:
                 spawn("first")
@@ -729,12 +729,12 @@ class TestUnanswered:
         assert (finish(handle), payments()) == ("succeeded", ["host"])
 
     def test_call_that_had_no_effect_can_be_replaced(self):
-        handle = start_unanswered(lambda: declined("host"))
+        handle = start_unanswered(lambda: declined("host"), TimeoutError)
         deploy(lambda: renamed("other"))
         assert finish(handle) == "succeeded"
 
 
-@step(undo=refund, no_effect_on=TimeoutError)
+@step(undo=refund, no_effect_on=TimeoutError, max_attempts=1)
 def declined(what):
     send(what)
 
@@ -758,7 +758,7 @@ def caught_in_step():
 
 
 def failover():
-    step(name="either", max_attempts=2, backoff=[1])(
+    step(name="either", max_attempts=2, backoff=[60])(
         lambda: pay("host") if current_step().attempt == 1 else renamed("other")
     )()
 
@@ -858,7 +858,7 @@ async def timed_out():
     ],
 )
 def test_unchanged_code_gets_its_keys(program):
-    handle = start_unanswered(program)
+    handle = start_unanswered(program, TimeoutError)
     assert handle.refresh().state == "ready"
     assert (finish(handle), payments()) == ("succeeded", ["host", "other"])
     assert not any("difference" in entry for entry in handle.job.errors)

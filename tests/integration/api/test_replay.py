@@ -22,6 +22,7 @@ from django_belay.exceptions import (
     JobNotFound,
     NotReplayable,
     PayloadErased,
+    ReplayDiverged,
     UnknownKind,
 )
 from django_belay.jobs import job
@@ -472,16 +473,13 @@ def test_command_rejects_missing_job() -> None:
         call_command("belay_replay", str(2**40))
 
 
-def test_reused_step_name_warns_or_fails_in_strict_mode(caplog: Any) -> None:
-    job_id = record(step("a"), step("a"))
-    assert client.get(job_id).result(timeout=0) == ["A", "A"]
-    assert "used the step name 'a' twice" in caplog.text
-    with override_belay(STRICT_STEPS=True):
-        job_id = record(step("a"), step("b"), step("a"))
-    entry = client.get_row(job_id).errors[0]
-    assert client.get(job_id).state == "failed"
-    assert entry["type"].endswith("StepReused")
-    assert "give each step a unique name" in entry["error"].lower()
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_reused_step_name_freezes_the_job(is_concurrent: bool) -> None:
+    script[:] = [step("a"), step("b"), step("a")]
+    handle = (gathers if is_concurrent else scripted).using(max_attempts=1).enqueue()
+    with pytest.raises(ReplayDiverged, match="used the step name 'a' twice"):
+        drain()
+    assert handle.refresh().state == "paused"
 
 
 def test_retrying_failed_step_is_not_reuse(caplog: Any) -> None:
@@ -497,8 +495,7 @@ def test_retrying_failed_step_is_not_reuse(caplog: Any) -> None:
             ctx.step("fetch", flaky)
         return ctx.step("fetch", flaky)
 
-    with override_belay(STRICT_STEPS=True):
-        job_id = record(tries)
+    job_id = record(tries)
     assert client.get(job_id).result(timeout=0) == ["fetched"]
     assert "used the step name" not in caplog.text
 
@@ -517,24 +514,9 @@ def test_retrying_failed_async_step_is_not_reuse() -> None:
         return await ctx.step("fetch", flaky)
 
     script[:] = [tries]
-    with override_belay(STRICT_STEPS=True):
-        job_id = gathers.enqueue().id
-        drain()
+    job_id = gathers.enqueue().id
+    drain()
     assert client.get(job_id).result(timeout=0) == ["fetched"]
-
-
-def test_concurrent_steps_with_same_name_fail_in_strict_mode() -> None:
-    script[:] = [step("a"), step("a")]
-    with override_belay(STRICT_STEPS=True):
-        job_id = gathers.enqueue().id
-        drain()
-    assert client.get_row(job_id).errors[0]["type"].endswith("StepReused")
-
-
-def test_reused_step_name_is_logged_once(caplog: Any) -> None:
-    record(*[step("a")] * 50, *[step("b")] * 2)
-    assert caplog.text.count("used the step name 'a' twice") == 1
-    assert caplog.text.count("used the step name 'b' twice") == 1
 
 
 def test_handle_replay() -> None:

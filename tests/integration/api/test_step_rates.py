@@ -291,7 +291,7 @@ def test_cancelled_job_makes_only_the_calls_of_its_cleanup():
 def test_job_that_waits_for_a_limit_is_neither_sleeping_nor_retrying(clock):
     def main(ctx):
         ctx.sleep("first", 0)
-        do("recovered", flaky=True)
+        programs.fail_once()
         in_a_loop("a")
 
     handle, output = deploy(main).enqueue(), StringIO()

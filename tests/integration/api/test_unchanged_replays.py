@@ -11,7 +11,7 @@ from django_belay import Cost, client, step
 from django_belay.management.release_check import describe_difference
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, do, fail_once, finish, reported, start
+from tests.integration.api.programs import deploy, do, do_in_retry, fail_once, finish, reported, start
 from tests.integration.manual_worker import claim
 
 clock = programs.clock
@@ -63,7 +63,7 @@ def prepares_retry(ctx):
         ctx.step("reset", list)
     ctx.step("pack", list)
     do("charge")
-    do("ship", flaky=True)
+    do_in_retry("ship")
     waits(ctx)
 
 
@@ -99,7 +99,7 @@ def catches_and_fails(ctx):
     with suppress(ConnectionError):
         ctx.step("notify", refuse)
     do("charge")
-    do("ship", flaky=True)
+    do_in_retry("ship")
     waits(ctx)
 
 
@@ -165,7 +165,7 @@ def test_job_that_will_give_up_in_its_next_attempt_is_accepted(give_up):
         if ctx.attempt == 2:
             return give_up()
         do("charge")
-        return do("ship", flaky=True)
+        return do_in_retry("ship")
 
     assert find_difference(start(function, max_attempts=2)) is None
 
@@ -243,7 +243,7 @@ def rolls_back(ctx):
     with transaction.atomic():
         insert()
         do("charge")
-        do("ship", flaky=True)
+        do_in_retry("ship")
     waits(ctx)
 
 

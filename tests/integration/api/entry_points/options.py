@@ -114,7 +114,7 @@ PROBES = {
     "timeout": in_worker("timeout", 90),
     "wait_in_place": in_worker("wait_in_place", 90),
     "isolation": in_worker("isolation", "process"),
-    "freeze_on_error": in_worker("freeze_on_error", True),
+    "freeze_on_error": in_worker("freeze_on_error", False),
     "kind": Probe("kind", rename, lambda cell: cell.work().state == "succeeded"),
     "aliases": Probe(
         "aliases", lambda cell: [f"{cell.kind}.former"], lambda cell: cell.work().state == "succeeded"

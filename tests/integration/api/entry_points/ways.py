@@ -323,7 +323,7 @@ def handle_crash(cell):
     Sweeper(expire_lease(cell)).reclaimer.reclaim(cell.clock.now())
 
 
-@way("on_failure after a crash that an old worker reclaimed", "handler", takes=(), **ALONE)
+@way("on_failure after a crash that a worker without the kind reclaimed", "handler", takes=(), **ALONE)
 def handle_crash_later(cell):
     services = expire_lease(cell)
     Sweeper(replace(services, registry=Registry())).reclaimer.reclaim(cell.clock.now())
