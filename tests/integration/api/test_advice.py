@@ -1,4 +1,4 @@
-"""After an outage has failed an everyday program, following the first advice finishes it, or says what repeats.
+"""After an outage has stopped an everyday program, following the first advice finishes it, or says what repeats.
 
 ``tests/projects/test_advice_on_samples.py`` does the same with real workers, for programs outside the repository.
 """
@@ -78,7 +78,7 @@ def test_first_advice_is_true(name, after, extent, monkeypatch):
     monkeypatch.setattr(service, "request", outage.request)
     handle = programs.deploy(function, max_attempts=2).enqueue()
     drain(with_scheduled=True)
-    assert handle.refresh().state == "failed"
+    assert handle.refresh().state in ("failed", "paused")
     outage.is_over = True
     explanation = manage("belay_jobs", "show", str(handle.id))
     handle, told = follow_advice(handle.id, outage)

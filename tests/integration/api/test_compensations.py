@@ -246,7 +246,8 @@ def test_refunded_order_is_not_shipped(source, ending):
                 raise ValueError from error
             raise
 
-    assert (finish(handle := start(main)), done) == ("failed", ["charge", "refund"])
+    handle = start(main)
+    assert (finish(handle), done) == ("failed", ["charge", "refund"])
     retried = handle.retry()
     if ending == "raise another" and source is not fail_once:  # The step's failure stands.
         assert (finish(handle), done) == ("failed", ["charge", "refund"])

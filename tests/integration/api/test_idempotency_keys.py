@@ -218,7 +218,7 @@ def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state
 
     handle = start(lambda: upload())
     assert (len(done), "ConnectionError" in last_error(handle)) == (1, True)
-    deploy(lambda: patched("fix"))
+    deploy(lambda: [patched("fix"), step(name="upload")(lambda: None)()][0])
     assert (finish(handle), handle.result()) == ("succeeded", field != "idempotency_key")
 
 
@@ -242,7 +242,9 @@ def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks
             await fetch(len(attempts))
 
     async def new():
-        return await apatched("fix")
+        is_patched = await apatched("fix")
+        await step(name="fetch")(asyncio.sleep)(0)
+        return is_patched
 
     handle = start(old, max_attempts=5)
     if attempts:
@@ -305,13 +307,19 @@ def test_equal_calls_have_their_own_keys():
 
 
 def test_concurrent_calls_take_their_keys_along():
+    @step
+    async def charge_slowly(order):
+        send(order)
+        if len(requests) == 1:
+            await asyncio.sleep(10)  # The worker dies during the next request.
+
     def gather(*orders):
         async def job():
-            await asyncio.gather(*map(acharge, orders))
+            await asyncio.gather(*map(charge_slowly, orders))
 
         return job
 
-    unanswered.add(2)
+    unanswered.symmetric_difference_update({1, 2})
     handle = start(gather("a", "b"))
     deploy(gather("c", "b", "a"))
     assert (finish(handle), sorted(sent())) == ("succeeded", sorted(sent()[:2] * 2 + ["c3"]))
@@ -494,11 +502,6 @@ def test_async_step_is_expected_to_do_what_it_did_before(monkeypatch):
 
 
 @step
-def renamed(order):
-    send(order)
-
-
-@step
 def release(order): ...
 
 
@@ -510,7 +513,7 @@ def declined(order):
 
 @pytest.mark.parametrize(
     ("old", "new", "is_reported"),
-    [(charge, do, True), (charge, charge, False), (declined, renamed, False)],
+    [(charge, do, True), (charge, charge, False), (declined, do, False)],
 )
 def test_unanswered_call_that_is_never_repeated_is_reported(clock, old, new, is_reported):
     handle = start(lambda: old("a"))

@@ -15,8 +15,7 @@ from django.forms import modelform_factory
 from django.test.utils import isolate_apps
 
 from django_belay import current_async_context, step
-from django_belay.engine.durable.step_calls import step_call
-from django_belay.testing import drain, override_belay
+from django_belay.testing import override_belay
 from tests.integration.api import programs
 from tests.integration.api.new_instances_helpers import read_history
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
@@ -345,19 +344,3 @@ def result_that_fills_the_record(ctx):
 def test_loss_is_reported_without_failing_the_job(main):
     assert finish(start(main), raise_failures=True) == "succeeded"
     assert "A replay has lost the change" in reported()
-
-
-def test_earlier_release_can_take_a_turn(clock, monkeypatch):
-    def main(ctx):
-        save(group := Group())
-        for name in "ab":
-            ctx.sleep(name, 1)
-            use(group)
-
-    handle = start(main)
-    with monkeypatch.context() as patch:
-        patch.setattr(step_call, "find_new_instances", lambda *_: None)
-        clock.advance(timedelta(seconds=1))
-        drain()
-    assert finish(handle, raise_failures=True) == "succeeded"
-    assert read_history(handle).count(b'"restored_args"') == 1

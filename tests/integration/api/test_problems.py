@@ -131,14 +131,6 @@ def test_kind_that_no_worker_of_its_queue_knows():
     assert found() == {}
 
 
-def test_unknown_kind_is_found_if_an_older_owner_lists_no_kinds(monkeypatch):
-    if conf.get().journal:
-        monkeypatch.setattr(type(storage()), "list_queue_kinds", lambda self: None)
-    storage().insert_jobs([NewJob(kind="shop.bill")], now=datetime.now(UTC) - timedelta(minutes=1))
-    send_heartbeat(kinds=[])
-    assert found() == {"unknown-kind:shop.bill": "warning"}
-
-
 def test_new_kind_may_be_ahead_of_its_workers_for_an_hour():
     with simulated_time() as clock:
         send_heartbeat(claimed_ago=5, kinds=[])

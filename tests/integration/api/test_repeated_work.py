@@ -22,7 +22,7 @@ from django_belay import (
 from django_belay.engine.durable.calls import keys
 from django_belay.engine.durable.concurrency import activity
 from django_belay.exceptions import Cancel, Fail, LeaseLost
-from django_belay.testing import drain
+from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.accidents import belay_jobs
 from tests.integration.api.programs import (
@@ -547,6 +547,7 @@ class TestUnanswered:
 
     @pytest.mark.parametrize(("new", "is_reported"), [(renamed, True), (call, True), (None, False)])
     @pytest.mark.parametrize("old", [pay, undoable, pay_in_pool])
+    @override_belay(STEP_DEFAULTS={"max_attempts": 1})  # A call that has been retried keeps its position.
     def test_retried_step_that_abandons_a_call_gets_a_warning(self, old, new, is_reported):
         """A rename looks like an attempt that takes another branch, which must not freeze the job."""
 
@@ -687,7 +688,7 @@ class TestUnanswered:
         assert (freezes(handle), payments()) == (True, ["host"])
         assert resume(handle, lambda: [do("hold"), child("host"), wait()]) == "succeeded"
 
-    def test_next_attempt_of_a_step_need_not_reach_its_child_job(self):
+    def test_next_attempt_of_a_step_gets_its_key_without_reaching_its_child_job(self):
         @step(max_attempts=2, backoff=[60])
         def either():
             if current_step().attempt == 1:
@@ -695,7 +696,9 @@ class TestUnanswered:
                 raise ConnectionError
             pay("second")
 
-        assert (finish(start(lambda: either())), payments()) == ("succeeded", ["first", "second"])
+        handle = start(lambda: either())
+        assert (freezes(handle), payments()) == (True, ["first", "second"])
+        assert "It returned without reaching 'either#1/first'" in last_error(handle)
 
     def test_release_check_reports_a_child_job(self):
         handle = start_unanswered(lambda: pay("host"))
@@ -758,8 +761,9 @@ def caught_in_step():
 
 
 def failover():
+    pay_once = step(name="pay_once", max_attempts=1)(send)
     step(name="either", max_attempts=2, backoff=[60])(
-        lambda: pay("host") if current_step().attempt == 1 else renamed("other")
+        lambda: pay_once("host") if current_step().attempt == 1 else renamed("other")
     )()
 
 

@@ -40,14 +40,14 @@ class Service:
 
 
 def enqueue(service, place, backoff=None, **options):
-    attempts = {"max_attempts": 10, "backoff": backoff} if place == "step" else {}
+    attempts = {"max_attempts": 10, "backoff": backoff} if place == "step" else {"max_attempts": 1}
     request = step(name="request", **attempts, **options)(lambda: service.request())
     return deploy(
         lambda: service.request() if place == "job" else request(), max_attempts=10, backoff=backoff
     ).enqueue()
 
 
-PLACES = ["job", "step", "step without attempts"]
+PLACES = ["job", "step", "step with one attempt"]
 
 
 @pytest.mark.parametrize("place", PLACES)
