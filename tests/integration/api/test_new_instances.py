@@ -18,7 +18,7 @@ from django_belay import current_async_context, step
 from django_belay.testing import override_belay
 from tests.integration.api import programs
 from tests.integration.api.new_instances_helpers import read_history
-from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
+from tests.integration.api.programs import deploy, do, done, fail_once, finish, freezes, reported, start
 from tests.project_kind import User
 
 clock = programs.clock
@@ -231,7 +231,7 @@ def test_other_instance_does_not_get_a_generated_key(call):
         call()
         ctx.sleep("pause", 1)
 
-    assert finish(start(main)) == "failed"
+    assert freezes(start(main))
 
 
 def test_secrets_are_loaded_from_the_row():

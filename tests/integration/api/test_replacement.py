@@ -277,7 +277,7 @@ def test_fork_sees_the_dismissal_of_a_cleanup_that_is_past_its_retention(clock):
     assert finish(fork) == "succeeded"
 
 
-def test_fork_fails_once_an_earlier_release_has_pruned_the_failed_cleanup(clock, monkeypatch):
+def test_fork_is_frozen_once_an_earlier_release_has_pruned_the_failed_cleanup(clock, monkeypatch):
     for backend in ("postgres", "journal.store"):
         monkeypatch.setattr(f"django_belay.storage.{backend}.retention.is_needed", lambda job, now: False)
     fork = replace_during_outage()
@@ -285,7 +285,7 @@ def test_fork_fails_once_an_earlier_release_has_pruned_the_failed_cleanup(clock,
     drain()
     storage_for_client().storage.prune_jobs({"failed": timedelta(0)}, now=clock.now())
     clock.advance(60)
-    assert (finish(fork), "has been deleted" in last_error(fork)) == ("failed", True)
+    assert (finish(fork), "has been deleted" in last_error(fork)) == ("paused", True)
 
 
 def test_serial_fork_does_not_block_the_cleanup_that_it_needs():

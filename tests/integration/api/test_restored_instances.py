@@ -27,7 +27,7 @@ from django_belay.records.instance_fields import InstanceFields
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.new_instances_helpers import read_history
-from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
+from tests.integration.api.programs import deploy, do, done, fail_once, finish, freezes, reported, start
 
 clock = programs.clock
 pytestmark = pytest.mark.slow
@@ -460,7 +460,7 @@ def test_mismatch_after_a_kept_value_gets_advice():
 
     handle = start(main)
     Sale.objects.update(status="paid")
-    assert finish(handle) == "failed"
+    assert freezes(handle)
     assert "primary key" in reported()
 
 

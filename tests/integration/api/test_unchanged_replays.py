@@ -11,7 +11,15 @@ from django_belay import Cost, client, step
 from django_belay.management.release_check import describe_difference
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, do, do_in_retry, fail_once, finish, reported, start
+from tests.integration.api.programs import (
+    deploy,
+    do,
+    do_in_retry,
+    fail_once,
+    freezes,
+    reported,
+    start,
+)
 from tests.integration.manual_worker import claim
 
 clock = programs.clock
@@ -170,14 +178,14 @@ def test_job_that_will_give_up_in_its_next_attempt_is_accepted(give_up):
     assert find_difference(start(function, max_attempts=2)) is None
 
 
-def test_other_argument_in_the_next_attempt_is_a_difference_once_it_has_failed_the_job():
+def test_other_argument_in_the_next_attempt_is_a_difference_once_it_has_frozen_the_job():
     def function(ctx):
         do(ctx.attempt)
         fail_once()
 
     handle = start(function)
     assert find_difference(handle) is None
-    assert finish(handle) == "failed"
+    assert freezes(handle)
     assert "a different value for 'what'" in find_difference(handle)
 
 

@@ -16,6 +16,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, LeaseLost
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import (
+    cancel_frozen,
     cleanup_jobs,
     deploy,
     do,
@@ -84,6 +85,13 @@ def fail(function):
     return handle
 
 
+def abort(handle):
+    """Run a job until it fails, or cancel it once it is frozen. Then run its cleanup."""
+    if finish(handle) != "failed":
+        cancel_frozen(handle)
+    return handle
+
+
 def test_undo_gets_the_arguments_that_it_names_and_the_typed_result():
     group = Group.objects.create(name="buyer")
     fail(lambda ctx: charge(object(), group))
@@ -125,7 +133,9 @@ def test_budget_that_stops_a_job_before_on_abort_is_reported():
 def test_step_without_a_result(function, undone, is_reported, ending, clock):
     handle = start(lambda: function("a", ending), max_attempts=1)
     clock.advance(3600)
-    assert (finish(handle), done, "did not run" in reported()) == ("failed", ["a", *undone], is_reported)
+    assert finish(handle) == ("failed" if function is insert else "paused")
+    abort(handle)
+    assert (done, "did not run" in reported()) == (["a", *undone], is_reported)
 
 
 def test_each_step_of_a_block_that_rolls_back_has_its_own_outcome():
@@ -136,7 +146,7 @@ def test_each_step_of_a_block_that_rolls_back_has_its_own_outcome():
             reserve("both", write)
             raise ConnectionError
 
-    fail(main)
+    cancel_frozen(start(main, max_attempts=1))
     assert done[3:] == ["release both?", "release remote"]
     assert "'book#2' failed, was interrupted or was rolled back" in reported()
     assert "needs attention" in reported()
@@ -144,7 +154,8 @@ def test_each_step_of_a_block_that_rolls_back_has_its_own_outcome():
 
 def test_attempts_with_other_arguments_are_undone_once_and_reported():
     items = itertools.count(1)
-    finish(start(lambda ctx: [book(next(items), fail_once), ctx.fail("no")]))
+    hire = step(name="hire", undo=release, backoff=[60])(perform)  # Its next attempt is in a new run.
+    finish(start(lambda ctx: [hire(next(items), fail_once), ctx.fail("no")]))
     assert done == [1, 2, "release 2"]
     assert "had different arguments" in reported()
 
@@ -168,14 +179,15 @@ async def arequest(item):
 
 
 def define(name, function, **options):
-    return step(name=name, undo=release, no_effect_on=Declined, backoff=[1], **options)(function)
+    return step(name=name, undo=release, no_effect_on=Declined, **options)(function)
 
 
-pay = define("pay", request)
-rent = define("rent", request, undo_unfinished=True)
-insist = define("insist", request, undo_unfinished=True, max_attempts=2)
-hurry = define("hurry", request, undo_unfinished=True, max_attempts=2, wait_in_place=5)
-arent = define("arent", arequest, undo_unfinished=True)
+# Two attempts are made by the job, by the step in a new run, or by the step in place.
+pay = define("pay", request, max_attempts=1)
+rent = define("rent", request, undo_unfinished=True, max_attempts=1)
+insist = define("insist", request, undo_unfinished=True, max_attempts=2, backoff=[60])
+hurry = define("hurry", request, undo_unfinished=True, max_attempts=2)
+arent = define("arent", arequest, undo_unfinished=True, max_attempts=1)
 delegate = define("delegate", lambda item: step(max_attempts=2)(request)(item), undo_unfinished=True)
 
 
@@ -199,7 +211,8 @@ def test_call_is_left_alone_only_if_no_attempt_had_an_effect(function, replies, 
     answers[:] = replies
     main = amain if function is arent else lambda ctx: [function("a"), ctx.fail("no")]
     handle = deploy(main, max_attempts=1 if function in (insist, hurry) else 2).enqueue()
-    assert (finish(handle), done[:2]) == ("failed", ["a", "a"])
+    assert (finish(handle), done[:2]) == ("paused" if undone == ["release a?"] else "failed", ["a", "a"])
+    abort(handle)
     if function is pay and undone == ["release a?"]:
         assert (done[2:], "did not run" in reported()) == ([], True)
     else:
@@ -210,12 +223,13 @@ def test_attempt_of_a_dead_worker_is_undone_although_the_next_is_declined(clock)
     answers[:] = LeaseLost, Declined
     handle = start(lambda: rent("a"), max_attempts=2)
     clock.advance(3600)
-    assert (finish(handle), done, reported()) == ("failed", ["a", "a", "release a?"], "")
+    cancel_frozen(handle)
+    assert (done, reported()) == (["a", "a", "release a?"], "")
 
 
 def test_unanswered_attempt_of_an_inner_step_is_undone():
     answers[:] = TimeoutError, Declined
-    fail(lambda ctx: delegate("a"))
+    cancel_frozen(start(lambda: delegate("a"), max_attempts=1))
     assert done == ["a", "a", "release a?"]
 
 
@@ -256,8 +270,8 @@ def test_argument_that_cannot_be_stored_keeps_the_step_from_running():
 def test_arguments_are_encrypted_with_the_job():
     with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
         handle = start(lambda: reserve("secret", lambda: 1 / 0), encrypted=True)
-        finish(handle)
-    assert (done[3:], reported()) == (["release secret?"], "")
+        cancel_frozen(handle)
+    assert (done[-2:], reported()) == (["secret", "release secret?"], "")
     assert not any(b"secret" in one.value for one in storage_for_client().storage.get_steps(handle.id))
 
 
@@ -309,7 +323,9 @@ def test_withdrawal_with_a_reused_dictionary_and_another_client():
 
 
 def test_withdrawal_of_an_unknown_call_is_an_error():
-    assert "no earlier call" in last_error(fail(lambda ctx: [book("a"), ctx.withdraw_undo(book, "b")]))
+    handle = start(lambda ctx: [book("a"), ctx.withdraw_undo(book, "b")])
+    assert finish(handle) == "paused"
+    assert "no earlier call" in last_error(handle)
 
 
 def test_step_that_was_recorded_without_an_undo_has_none():
@@ -349,7 +365,7 @@ def test_withdrawal_in_a_block_that_rolls_back(is_mixed):
             ctx.withdraw_undo(book, "a")
             raise ConnectionError
 
-    fail(main)
+    abort(start(main, max_attempts=1))
     assert (done[-1], "was withdrawn" in reported()) == ("remote" if is_mixed else "release a", is_mixed)
 
 
@@ -372,7 +388,7 @@ def test_fork_starts_at_the_first_undone_step():
         book("b")
         fail_once()
 
-    original = start(main, max_attempts=1)
+    original = start(main, give_up_on=ConnectionError)
     done.clear()
     with pytest.raises(InvalidInput, match="undone"):
         original.fork("book#4")
@@ -411,12 +427,12 @@ def test_fork_keeps_a_caught_failure_that_was_not_undone():
         book("b")
         fail_once("end")
 
-    assert finish(start(main, max_attempts=1).fork()) == "succeeded"
+    assert finish(start(main, give_up_on=ConnectionError).fork()) == "succeeded"
     assert done == ["first choice", "b", "release b", "b"]
 
 
 def test_fork_of_a_failed_job_waits_for_the_undo_of_what_it_repeats():
-    original = deploy(lambda: [book("a"), reserve("b", fail_once)], max_attempts=1).enqueue()
+    original = deploy(lambda: [book("a"), reserve("b", fail_once)], give_up_on=ConnectionError).enqueue()
     drain(limit=1)
     assert (finish(original.fork()), done) == ("succeeded", ["a", "b", "release b?", "b"])
 

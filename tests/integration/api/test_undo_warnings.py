@@ -35,7 +35,7 @@ reserve = step(name="reserve", undo=remove, undo_unfinished=True)(request)
 plain = step(name="plain")(request)
 
 
-@step(undo=remove)
+@step(undo=remove, max_attempts=1)
 def flaky(key=None):
     fail_once(key)
 
@@ -51,7 +51,7 @@ def list_warned():
 
 
 def fail_jobs(count):
-    main = deploy(lambda ctx: flaky(ctx.id), max_attempts=1)
+    main = deploy(lambda ctx: flaky(ctx.id), give_up_on=OSError)
     handles = [main.enqueue() for _ in range(count)]
     drain()
     return handles
@@ -70,7 +70,7 @@ def test_dismissal_and_a_successful_retry_end_the_problem_of_their_job_only():
 
 
 def test_dismissed_job_that_fails_again_is_reported_again():
-    handle = start(lambda: rent(TimeoutError), max_attempts=1)
+    handle = start(lambda: rent(TimeoutError), give_up_on=OSError)
     client.dismiss(handle.id)
     handle.retry()
     assert list_warned() == []
@@ -78,7 +78,7 @@ def test_dismissed_job_that_fails_again_is_reported_again():
 
 
 def test_warning_ends_once_a_retry_has_the_result_and_undoes_it():
-    handle = start(lambda ctx: [flaky(), ctx.fail("no")], max_attempts=1)
+    handle = start(lambda ctx: [flaky(), ctx.fail("no")], give_up_on=OSError)
     assert list_warned() == [str(handle.id)]
     handle.retry()
     assert (finish(handle), list_warned()) == ("failed", [])
@@ -93,7 +93,7 @@ def test_warning_of_a_cancelled_job_names_a_command_that_ends_it():
 
 
 def test_clearing_the_divergences_of_a_kind_ends_its_missed_undos():
-    other = deploy(lambda: rent(TimeoutError), kind="programs.other", max_attempts=1).enqueue()
+    other = deploy(lambda: rent(TimeoutError), kind="programs.other", give_up_on=OSError).enqueue()
     fail_jobs(2)
     command = ("belay_signal", "clear", "$diverged", "programs.main")
     assert ("would be cleared" in run(*command, "--dry-run"), len(list_warned())) == (True, 3)
@@ -132,7 +132,7 @@ def unanswered(name, undo):
     ],
 )
 def test_fork_preview_names_an_unanswered_step(function, error, expected):
-    assert preview(start(lambda: [do(1), function(error)], max_attempts=1)) == expected
+    assert preview(start(lambda: [do(1), function(error)], give_up_on=OSError)) == expected
 
 
 def test_fork_preview_names_a_caught_failure_only_if_the_fork_repeats_it():
@@ -147,7 +147,7 @@ def test_fork_preview_names_a_caught_failure_only_if_the_fork_repeats_it():
 
 
 def test_fork_preview_names_a_step_that_waits_for_its_next_attempt():
-    handle = start(lambda: step(max_attempts=2)(request)(TimeoutError))
+    handle = start(lambda: step(backoff=[60])(request)(TimeoutError))
     assert preview(handle, "--replace") == [unanswered("request#1", "not undone")]
 
 
@@ -176,7 +176,7 @@ def test_fork_preview_omits_the_former_name_of_a_moved_call():
 
 
 def test_admin_and_advice_name_the_unanswered_step(admin_client):
-    handle = start(lambda: [rent(), rent(TimeoutError)], max_attempts=1)
+    handle = start(lambda: [rent(), rent(TimeoutError)], give_up_on=OSError)
     page = act(admin_client, "fork", ids=handle.id).content.decode()
     for text in (page, run("belay_jobs", "show", handle.id)):  # The MCP server lists the same commands.
         assert unanswered("rent#2", "not undone") in text

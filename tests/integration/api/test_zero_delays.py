@@ -86,7 +86,7 @@ def test_repeated_zero_delay_pauses_the_steps_limit(clock, as_in_a_worker, place
 @pytest.mark.parametrize("rate", [None, "crm"])
 def test_finished_step_starts_the_count_again(clock, as_in_a_worker, max_attempts, rate):
     services = [Service(0, 0, 0), Service(0), Service(0, 0)]
-    request = step(name="request", rate=rate, wait_in_place=0)(lambda number: services[number].request())
+    request = step(name="request", rate=rate, max_attempts=1)(lambda number: services[number].request())
     with override_belay(RATES={"crm": "1000/h"}):
         deploy(
             lambda: [request(number) for number in range(3)], max_attempts=max_attempts, backoff=None
