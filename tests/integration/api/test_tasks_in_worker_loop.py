@@ -167,7 +167,7 @@ async def note_loop() -> None:
 
 async def abort():
     await current_async_context().on_abort(note_loop)
-    current_async_context().fail("no")
+    await current_async_context().fail("no")
 
 
 def test_compensations_use_the_same_loop(define):

@@ -206,7 +206,7 @@ delegate = define("delegate", lambda item: step(max_attempts=2)(request)(item), 
 def test_call_is_left_alone_only_if_no_attempt_had_an_effect(function, replies, undone):
     async def amain(ctx):
         await arent("a")
-        ctx.fail("no")
+        await ctx.fail("no")
 
     answers[:] = replies
     main = amain if function is arent else lambda ctx: [function("a"), ctx.fail("no")]
@@ -373,7 +373,7 @@ def test_concurrent_steps_are_undone_and_withdrawn():
     async def main(ctx):
         await asyncio.gather(*map(abook, "abc"))
         await ctx.withdraw_undo(abook, "b")
-        ctx.fail("no")
+        await ctx.fail("no")
 
     finish(deploy(main).enqueue(), interrupt=True)
     assert sorted(done) == ["a", "b", "c", "release a", "release c"]
