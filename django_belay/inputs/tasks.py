@@ -34,7 +34,7 @@ class TaskCodec(InputCodec):
         return super().decode(input, path=path)
 
     def wrap_arguments(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Leave ``args`` and ``kwargs`` as they are, because released versions accept only those."""
+        """Leave ``args`` and ``kwargs`` as they are, because they are already a task's input."""
         if not arguments or (
             arguments.keys() & {"args", "kwargs"} and arguments.keys() <= set(self.parameters)
         ):
@@ -50,7 +50,7 @@ class TaskCodec(InputCodec):
         return omit_defaults(bound.signature, bound.arguments)
 
     def list_arguments(self, decoded: Mapping[str, Any]) -> dict[str, Any]:
-        """Also include ``args`` and ``kwargs``, which released versions pass to key functions."""
+        """Also include ``args`` and ``kwargs``, from which a key function may have computed a held key."""
         args, kwargs = decoded.get("args", ()), decoded.get("kwargs", {})
         named = self.call_signature.bind_partial(*args).arguments
         return {**named, **kwargs, **decoded}

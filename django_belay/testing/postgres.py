@@ -140,7 +140,7 @@ def _use_url() -> PostgresServer:
             "Set one of them to a URL such as postgresql://user:password@host:port/database."
         )
     variable, value = setting
-    dsn = parse_url(value, variable=variable)
+    dsn = _parse_url(value, variable=variable)
     try:
         version = _ask_version(dsn)
     except psycopg.Error as error:
@@ -151,7 +151,7 @@ def _use_url() -> PostgresServer:
     return PostgresServer(source="url", dsn=dsn, server_version=version, stop_server=lambda: None)
 
 
-def parse_url(value: str, *, variable: str) -> str:
+def _parse_url(value: str, *, variable: str) -> str:
     """Convert a URL or connection string to a libpq connection string. ``variable`` names it in errors.
 
     Raises:
@@ -225,7 +225,7 @@ def _start_container() -> PostgresServer:
         container = _make_container()
         try:
             container.start()
-            dsn = parse_url(container.get_connection_url(driver=None), variable="the container's URL")
+            dsn = _parse_url(container.get_connection_url(driver=None), variable="the container's URL")
             version = _ask_version(dsn)
         except Exception as error:
             with contextlib.suppress(Exception):  # it may never have been created

@@ -16,7 +16,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from django_belay.testing import embedded, postgres
-from django_belay.testing.postgres import PostgresNotFound, PostgresServer, find_postgres, parse_url
+from django_belay.testing.postgres import PostgresNotFound, PostgresServer, _parse_url, find_postgres
 
 SECRET = "hunter2"
 
@@ -181,7 +181,7 @@ def test_url_is_equivalent_to_the_dsn(parameters: dict[str, str]) -> None:
 
 
 def test_django_settings_put_extra_parameters_in_options() -> None:
-    dsn = parse_url("postgresql://u:p@h:1/d?sslmode=require", variable="X")
+    dsn = _parse_url("postgresql://u:p@h:1/d?sslmode=require", variable="X")
     assert make_server(dsn).django_settings() == {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "d",
