@@ -36,7 +36,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.rollups import JournalRollups
-from django_belay.storage.journal.rpc.operations import METHODS
+from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store.store import JournalStore
 
 T = TypeVar("T")
@@ -70,7 +70,7 @@ class _CopyingStore(JournalStore):
 
 def _copy_result(name: str) -> Callable[..., Any]:
     """Return a method that copies an operation's result, so that its caller can't change the stored rows."""
-    codec = METHODS[name].result_codec
+    codec = OPERATIONS[name].result_codec
 
     def call(self: JournalStore, /, *args: Any, **kwargs: Any) -> Any:
         result = getattr(super(_CopyingStore, self), name)(*args, **kwargs)
@@ -80,7 +80,7 @@ def _copy_result(name: str) -> Callable[..., Any]:
 
 
 # The methods that the class overrides return no payloads.
-for _name in METHODS.keys() - vars(_CopyingStore).keys():
+for _name in OPERATIONS.keys() - vars(_CopyingStore).keys():
     setattr(_CopyingStore, _name, _copy_result(_name))
 
 

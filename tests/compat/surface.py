@@ -219,7 +219,7 @@ def _arguments(command: str, parser: argparse.ArgumentParser, skipped: set[str])
 
 def _settings() -> Iterator[str]:
     groups = {
-        "setting": conf.KEYS,
+        "setting": set(conf.KEYS) - {"CLOCK"},  # Only simulated_time() and the tests set it.
         "setting QUEUES": conf.QUEUE_KEYS,
         "setting CRONS": conf.CRON_KEYS,
         "setting CELERY": _celery.KEYS,

@@ -20,7 +20,7 @@ from tests.compat.surface import (
 )
 from tests.prerequisites import ROOT
 
-#: What 2.0 removes from the API of 1.5. Each has a step in the upgrade guide.
+#: What 2.0 removes from the API of 1.5. The upgrade guide gives the replacements.
 REMOVED = (
     "AsyncJobContext.end_steps (async)",
     "JobContext.check_budget",
@@ -33,6 +33,12 @@ REMOVED = (
     "django_belay.contrib.sse:frame_of",
     "django_belay.models:JobQuerySet.mismatched",
     "django_belay.routers:install",
+    "setting CLOCK",
+    "setting DEFAULTS",
+    "setting FREEZE_ON_ERROR",
+    "setting STRICT_REPLAY",
+    "setting STRICT_STEPS",
+    "setting STRICT_UNDO",
     "setting WAIT_IN_PLACE",
 )
 REMOVED_CHECKS = {"W025"}

@@ -53,7 +53,6 @@ INTROSPECTING_MODULES = {
     "engine/durable/short_calls/recorded_time.py",
     "engine/durable/cleanup/cancellation.py",
     "engine/durable/cleanup/cleanup_code.py",
-    "engine/durable/cleanup/handlers.py",
     "engine/durable/cleanup/stack.py",
     "engine/durable/concurrency/dependencies.py",
     "engine/durable/tasks.py",
@@ -72,7 +71,6 @@ GUESSES = {
     "_api/saved_models.py:is_in_save": "looks for a frame by its name",
     "engine/durable/arguments/change_tracking.py:read_saved": "recognizes trackers by their dictionary keys",
     "engine/durable/calls/keys.py:asks_on_loop": "makes a job's history depend on what its process has run before",
-    "engine/durable/cleanup/cleanup_code.py:is_in_except": "recognizes an error handler by its source",
     "engine/logs/log_text.py:render": "detects redaction by formatting twice",
 }
 #: The attributes and functions that inspect. Formatting a stack or tuning the collector does not count.

@@ -412,10 +412,8 @@ class _ReadOnlyStorage:
     def find_message(self, inbox: object) -> None:
         """Hide unread messages, which only the job itself may take."""
 
-    def debit_rate(self, _counter: object, **_: object) -> None:
+    def debit_counters(self, _counter: object, **_: object) -> None:
         """Discard the debit, which the original run has already made."""
-
-    debit_counters = debit_rate
 
     def clear_signal_in_run(self, *_: object, **__: object) -> None:
         """Keep the wake-up signal of ``wait_children()``. ``ReplaySteps`` stops before any other is cleared."""

@@ -107,7 +107,6 @@ OPERATIONS: Final = {
     for method, declaration in _find_declarations()
     if not declaration.is_local
 }
-METHODS: Final = OPERATIONS
 
 
 def prepare_call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Operation, list[Any]]:
