@@ -196,7 +196,7 @@ def test_request_stops_calling_an_owner_that_answers_slowly(site):
 
         def slow_call(pool, operation, arguments, deadline):
             if threading.current_thread() is threading.main_thread():
-                calls.append(operation.method)
+                calls.append(operation.name)
                 time.sleep(0.2)
             return call(pool, operation, arguments, deadline)
 
@@ -818,7 +818,7 @@ def test_transaction_does_not_call_the_owner_for_a_plain_enqueue(site):
     site.python("""
         from unittest.mock import patch
         from django_belay.storage.journal.rpc.connection import SessionPool
-        say.enqueue("finds the owner's release")
+        say.enqueue("connects")
         with transaction.atomic(), patch.object(SessionPool, "call", side_effect=AssertionError):
             say.enqueue("plain").signal("go")
             with patch("django_belay.db.outbox.client.RESERVE_BYTES", 2**62):

@@ -39,7 +39,7 @@ def _table_keys(first: str, after: str) -> list[str]:
 @pytest.mark.parametrize(
     ("first", "after", "keys"),
     [
-        ("Common settings", "Job discovery", conf.KEYS),
+        ("Common settings", "Job discovery", set(conf.KEYS) - {"CLOCK"}),  # simulated_time() sets CLOCK.
         (
             "Options of the PostgreSQL storage",
             "Options of the journal storage",
