@@ -99,7 +99,7 @@ def test_unrelated_directory_does_not_decide_the_user_of_a_journal(data: Path, n
 
 
 def test_journal_that_root_already_has_stays_its_own(data: Path) -> None:
-    """Earlier releases that run as root reject a journal of another user."""
+    """The store decides who the journal's user is, even after its directory has changed hands."""
     os.chown(data, 0, 0)
     ensure_store(journal := JournalDirectory(data), OPTIONS, now=NOW)
     os.chown(data, NOBODY, NOBODY)

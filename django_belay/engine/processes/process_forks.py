@@ -77,7 +77,7 @@ def forking() -> Iterator[None]:
 def keep_inherited_handlers() -> None:
     """Make a fork run the ``atexit`` handlers that it inherited, too.
 
-    Released programs rely on this to send what their jobs have buffered, and such a handler cannot be told from
+    Projects rely on this to send what their jobs have buffered, and such a handler cannot be told from
     one that cleans up. Celery's own task processes don't run them, so the bridge's don't either.
     """
     if _state.is_fork:

@@ -41,7 +41,7 @@ class Controlled:
     requested: bool = False
 
     def __bool__(self) -> bool:
-        """Prefer ``done``. For compatibility, every result that earlier releases could return is true."""
+        """Prefer ``done``. This is false only if a sleep could not be shortened."""
         return self.reason != SLEEP_REASON
 
     @property

@@ -357,7 +357,7 @@ def test_jobs_that_nothing_wakes_are_counted_once_there_is_room(site, was_paused
     assert count() == []
 
 
-def test_job_that_the_previous_release_woke_uses_its_ticket(site):
+def test_job_whose_stored_wake_up_has_no_ticket_number_uses_its_ticket(site):
     site.control(Cancel(), site.add("parked", 4)[:1])
     site.clock.advance(CYCLE)
     waker.wake_due(site.bench.services)
