@@ -76,7 +76,7 @@ class ToolRound:
         if self.has_started(call) and name not in steps and FAILED + name not in steps:
             raise ConfigurationError(
                 f"Step {name!r} has started, but its tool is no longer available or rejects its arguments. "
-                "Restore the tool and retry the job."
+                "Restore the tool. Then unfreeze the job, or retry it if it has failed."
             )
 
     def _get_name(self, call: ToolCallPart) -> str:

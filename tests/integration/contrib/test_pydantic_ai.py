@@ -39,7 +39,7 @@ from pydantic_ai.models.test import TestModel
 from django_belay import Budget, Cost, approvals, job, step
 from django_belay.client import aget
 from django_belay.contrib.pydantic_ai import DurableAgent
-from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed
+from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed, StepMismatch
 from django_belay.steps import current_async_context, current_context, current_step
 from django_belay.testing import drain
 
@@ -244,9 +244,10 @@ def test_interrupt_passes_through_parallel_tools(ask) -> None:
 
 
 def test_tool_that_is_not_durable_runs_again(ask) -> None:
-    ask(Script([["create"]]).agent(Tool(create, durable=False)))
+    calls = []
+    handle = ask(Script([["look"]]).agent(Tool(lambda: calls.append("look"), name="look", durable=False)))
     drain(with_scheduled=True)
-    assert Group.objects.count() == 2
+    assert (handle.refresh().state, calls) == ("succeeded", ["look", "look"])
 
 
 class Order(BaseModel):
@@ -315,7 +316,7 @@ def test_changed_prompt(ignore_args) -> None:
     if ignore_args:
         assert finish(handle) == "a"
     else:
-        with pytest.raises(JobFailed, match="different value for 'user_prompt'"):
+        with pytest.raises(StepMismatch, match="different value for 'user_prompt'"):
             finish(handle)
 
 
@@ -589,13 +590,13 @@ def test_suspended_call_continues_although_its_validator_now_rejects_it() -> Non
 
 
 @pytest.mark.parametrize("change", ["removed", "new_parameter"])
-def test_suspended_call_fails_the_job_until_its_tool_is_restored(change: str) -> None:
+def test_suspended_call_freezes_the_job_until_its_tool_is_restored(change: str) -> None:
     script = Script([["create"]])
     old = script.agent(Tool(lambda: f"{step(create)()} {pause()}", name="create"))
     handle = run_versions(old, script.agent(*CHANGED_TOOLS[change]), old)
-    with pytest.raises(JobFailed, match="Restore the tool"):
+    with pytest.raises(ConfigurationError, match="Restore the tool"):
         finish(handle)
-    handle.retry()
+    assert (handle.retry().done, handle.unfreeze().done) == (False, True)
     assert finish(handle) == ["1 paused"]
 
 
