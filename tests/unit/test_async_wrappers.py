@@ -22,7 +22,7 @@ CLASSES = (Batch, BatchHandle, JobFunction, JobHandle, Workflow, WorkflowHandle)
 SYNC_ONLY = {
     "Batch.add", "Batch.add_many", "JobFunction.using", "Workflow.add", "Workflow.check",
     "JobHandle.of_inserted", "JobHandle.of_insertion", "JobHandle.of_job",
-    "django_belay.job", "queues.check", "bulk.where", "schedules.make_scheduler",
+    "django_belay.job", "bulk.where",
     "django_belay.step", "django_belay.current_step", "django_belay.current_context",
     "django_belay.current_async_context", "workflows.call", "workflows.call_kind", "django_belay.next_call_was",
 }  # fmt: skip

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Unfreeze
 from django_belay.engine.execution.replay import replay
+from django_belay.records import acceptance
 from django_belay.records.reserved import DIVERGED
 from django_belay.storage.base import NewStep
 from tests.behaviour.workbench import Workbench
@@ -54,6 +56,10 @@ class Driver:
                 break
         assert self.row.state == "paused", self.row.errors
         return self.row.errors[-1]["error"]
+
+    def accept_divergence(self):
+        self.record({acceptance.name_record(acceptance.find_divergence(self.row)): None})
+        self.store.control(Unfreeze(), [self.id], now=self.clock.now())
 
     def signal(self, name, payload):
         self.store.put_signal(f"job:{self.id}", name, payload, now=self.clock.now())

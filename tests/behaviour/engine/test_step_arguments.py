@@ -299,6 +299,8 @@ def test_file_that_lost_its_writes_is_a_mismatch(driver, make):
             use(File(file))
 
     assert "Open and write the file in one step" in driver.deploy(job).run_until_frozen()
+    driver.accept_divergence()
+    assert "that step 'use#1' used" in driver.run_until_frozen()
 
 
 def test_streams_that_a_replay_does_not_affect(driver):

@@ -110,7 +110,7 @@ def test_late_request_to_stop_a_step_does_not_stop_the_query_that_follows(driver
                 has_continued.wait(0.3)
             events.append("stop")
 
-    @step(timeout=0.05)
+    @step(timeout=0.05, max_attempts=1)
     def query() -> None:
         for timed in active_run().list_timed_steps():
             timed.resources["query"] = Query()

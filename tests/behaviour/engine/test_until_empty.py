@@ -84,7 +84,7 @@ def test_job_that_was_parked_by_a_limit_counts_as_work(store, clock, cause):
     bench = Workbench(StorageProxy(store, clock), clock, rates={"crm": (Rate(allowed=1, period_s=60),)})
     slots, started = bench.services.held_slots, clock.now()
     slots.on_held = lambda: slots.park(slots.find_excess(0).run)
-    options = {"retry_after": {}, "slot": {"max_attempts": 2, "wait_in_place": 5}, "rate": {"rate": "crm"}}
+    options = {"retry_after": {"max_attempts": 1}, "slot": {}, "rate": {"rate": "crm"}}
 
     @step(**options[cause])
     def fetch(page):
