@@ -116,10 +116,13 @@ def pay_out():
 
 
 def pays_after_failure(ctx):
+    failure = None
     try:
         ship()
-    finally:
-        pay_out()
+    except ConnectionError as error:
+        failure = error
+    pay_out()
+    raise failure
 
 
 @pytest.mark.parametrize("is_child", [False, True])

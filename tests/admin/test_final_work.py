@@ -16,7 +16,7 @@ clock = programs.clock
 
 
 def start(function):
-    handle = advice_helpers.start(function)
+    handle = advice_helpers.give_up(function)
     wait_for_index()
     return handle.id
 

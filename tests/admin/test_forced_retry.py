@@ -31,7 +31,7 @@ def test_retry_can_be_forced(admin_client, fail):
 
 
 def test_recorded_failure_offers_a_fork(admin_client, fail):
-    handle = fail(lambda: deliver(step(fail_once)))
+    handle = fail(lambda: deliver(step(fail_once, max_attempts=1)))
     text = read_page(admin_client, handle.id)
     assert ("Fork it from fail_once#2" in text, "Force retry" in text) == (True, False)
     assert "skipped" in run_action(admin_client, "retry_force", handle.id)[-1]

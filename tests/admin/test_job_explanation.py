@@ -27,6 +27,7 @@ from tests.admin.helpers import act, page_text, run_action, signed_state, user_w
 from tests.admin.repair_helpers import buttons, calls, fork_points, job_page, research, start
 from tests.admin.timeline_helpers import read_timeline
 from tests.app import jobs, timeline_jobs
+from tests.integration.commands.advice_helpers import fail_by_mismatch
 from tests.integration.manual_worker import claim, storage
 from tests.project_kind import ADMIN
 
@@ -397,8 +398,7 @@ def changing(ctx) -> None:
 
 def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     job_id = start(changing)
-    client.signal(job_id, "go", None)
-    drain()
+    fail_by_mismatch(client.get(job_id))
     assert buttons(admin_client, job_id)[0] == []
     assert "revert the change before the next attempt" in read(admin_client, job_id)
     assert "The last step that finished" not in read(admin_client, job_id)

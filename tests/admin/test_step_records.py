@@ -17,7 +17,7 @@ from tests.admin.detail_helpers import HOSTILE, in_order, read
 pytestmark = pytest.mark.django_db
 
 
-@step(max_attempts=2)
+@step(max_attempts=2, backoff=[60])
 def charge() -> None:
     raise ConnectionError("declined by https://shop:hunter2@bank.invalid")
 

@@ -19,7 +19,15 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import cleanup_jobs, deploy, do, done, fail_once, finish, later
-from tests.integration.commands.advice_helpers import child, follow, order, rent, start
+from tests.integration.commands.advice_helpers import (
+    child,
+    fail_by_mismatch,
+    follow,
+    give_up,
+    order,
+    rent,
+    start,
+)
 from tests.integration.commands.jobs_helpers import command
 from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
@@ -30,7 +38,7 @@ pytestmark = pytest.mark.full
 
 @pytest.mark.parametrize(("choice", "rest"), [(0, ["ship"]), (1, ["charge", "ship"])])
 def test_both_ways_after_compensations(choice, rest):
-    handle = start(order)
+    handle = give_up(order)
     for part in "it ran do.", "Choose one", "If do undid nothing", "If do undid earlier work", "- step do#1":
         assert part in show(handle.id)
     assert handle.retry(force=True).code == "undone"
@@ -42,19 +50,25 @@ def test_compensations_apply_again():
         order(ctx)
         do("mail", flaky=True)
 
-    handle = start(main)
+    handle = give_up(main)
     for state in "failed", "succeeded":
         assert handle.retry(after_compensations=True).done
         assert finish(handle) == state
     assert done == ["charge", "mark", "ship", "mark", "mail"]
 
 
+@step(backoff=[60])
+def mark():
+    fail_once("mark")
+    done.append("mark")
+
+
 def test_cleanup_must_finish_first():
     def main(ctx):
-        ctx.on_abort(do, "mark", flaky=True)
+        ctx.on_abort(mark)
         do("ship", flaky=True)
 
-    handle = start(main)
+    handle = give_up(main)
     [cleanup] = cleanup_jobs()
     for reason in "wait for its cleanup job", "retry its cleanup job":
         assert reason in handle.retry(after_compensations=True).reason
@@ -98,7 +112,7 @@ def test_handler_is_named_and_passed(send, is_compensated):
             do("alert")
             raise
 
-    handle = start(main)
+    handle = give_up(main)
     assert "exception handler" in handle.retry(after_compensations=True).reason
     assert "undid earlier work" in show(handle.id)
     assert (follow(handle.id), done.count("charge")) == ("succeeded", 1)
@@ -116,7 +130,7 @@ def test_page_offers_the_retries_that_are_accepted(send, is_compensated):
             do("alert")
             raise
 
-    handle = start(main)
+    handle = give_up(main)
     wait_for_index()
     facts = JobFacts.of_row(client.get(handle.id).job, with_payloads=False)
     offered = [has_effect(facts, name) for name in ("retry", "retry_force", "retry_compensated")]
@@ -132,7 +146,7 @@ def test_parent_is_retried_with_the_descendants_that_it_needs(is_compensated):
         ctx.map_children("optional", child, [{"name": "optional"}], return_exceptions=True)
         ctx.call(child, "needed", 1)
 
-    handle = start(main)
+    handle = give_up(main)
     done.clear()
     assert command("belay_jobs", "retry", handle.id, "--children", "--dry-run").count("retry would be") == 3
     if is_compensated:
@@ -155,7 +169,7 @@ def reserve(what): ...
 
 def test_parent_of_an_undone_child_is_forked():
     undone = programs.deploy(
-        lambda: [reserve("seat"), do("pay", flaky=True)], kind="advice.undone", max_attempts=1
+        lambda: [reserve("seat"), do("pay", flaky=True)], kind="advice.undone", give_up_on=ConnectionError
     )
     handle = start(lambda ctx: ctx.call(undone))
     assert list_commands(show(handle.id))[0][1] == "fork"
@@ -188,22 +202,31 @@ def test_caught_failure_leads_to_a_fork():
 
 def test_changed_argument_leads_to_a_fork_from_its_step():
     numbers = count()
-    handle = start(
-        lambda ctx: [ctx.step("charge", done.append, "charge"), do(next(numbers)), do("ship", flaky=True)],
-        max_attempts=2,
-    )
-    assert (finish(handle), follow(handle.id), done) == ("failed", "succeeded", ["charge", 0, 2, "ship"])
+
+    def main(ctx):
+        ctx.step("charge", done.append, "charge")
+        do(next(numbers))
+        fail_once()
+        do("ship")
+
+    handle = start(main, max_attempts=2)
+    fail_by_mismatch(handle)
+    assert (follow(handle.id), done) == ("succeeded", ["charge", 0, 2, "ship"])
 
 
 @pytest.mark.parametrize(
-    "changed",
-    [lambda: step(fail_once)(), lambda required: None, lambda: [do("a"), do("b", flaky=True), object()]],
-    ids=["other step", "invalid input", "unstorable result"],
+    ("changed", "is_mismatch"),
+    [
+        pytest.param(lambda: step(fail_once)(), True, id="other step"),
+        pytest.param(lambda required: None, True, id="invalid input"),
+        pytest.param(lambda ctx: [do("a"), ctx.wait_signal("go"), object()], False, id="unstorable result"),
+    ],
 )
-def test_code_change_comes_before_any_command(changed):
-    handle = start(lambda: [do("a"), do("b", flaky=True)], max_attempts=2)
+def test_code_change_comes_before_any_command(changed, is_mismatch):
+    handle = start(lambda ctx: [do("a"), ctx.wait_signal("go")])
     deploy(changed)
-    assert finish(handle) == "failed"
+    fail_by_mismatch(handle) if is_mismatch else finish(handle)
+    assert handle.refresh().state == "failed"
     text = show(handle.id)
     assert ("must change" in text, list_commands(text)) == (True, [])
     assert f"# python manage.py belay_jobs retry {handle.id}" in text
@@ -271,7 +294,7 @@ def test_fork_starts_at_the_first_undone_step(is_marked):
         rent("car")
         do("ship", flaky=True)
 
-    handle = start(main)
+    handle = give_up(main)
     done.clear()
     assert "the undo of a step" in handle.retry(after_compensations=True).reason
     assert ("Choose one" in show(handle.id)) == is_marked
@@ -293,7 +316,7 @@ def test_exceeded_budget_is_raised_despite_compensations(has_undo):
 
 
 def test_unfinished_job_is_replaced():
-    handle = start(lambda: [rent("stuck"), do("ship", flaky=True)], max_attempts=3)
+    handle = start(lambda: [rent("stuck"), step(fail_once, max_attempts=1)()], max_attempts=3)
     deploy(lambda: do("new"))
     handle.reschedule(0)
     drain()

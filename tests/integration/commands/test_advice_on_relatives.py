@@ -7,6 +7,7 @@ import pytest
 
 from django_belay import Workflow, client, conf, job
 from django_belay.contract.outcome import Succeeded
+from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
@@ -20,7 +21,7 @@ clock = programs.clock
 pytestmark = pytest.mark.slow
 
 
-@job(kind="relatives.order", max_attempts=1)
+@job(kind="relatives.order", give_up_on=ConnectionError)
 def order():
     do("check")
     rent("car")
@@ -143,6 +144,9 @@ def test_workflow_member_is_retried_with_its_dependents(is_left_behind):
 def test_undone_job_is_forked_after_the_deployment_that_broke_it():
     handle = start(waiting)
     deploy(lambda: [do("check"), rent("car")])
-    assert finish(handle) == "failed"
+    with pytest.raises(StepMismatch):
+        finish(handle)
+    handle.cancel()
+    drain()
     assert "was undone from rent#1 on" in show(handle.id)
     assert (follow(handle.id), done) == ("succeeded", ["car", "release car", "check", "car"])

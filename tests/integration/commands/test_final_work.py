@@ -9,8 +9,8 @@ from django_belay.exceptions import InvalidInput
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
-from tests.integration.api.programs import deploy, do, done, finish
-from tests.integration.commands.advice_helpers import follow, rent, start
+from tests.integration.api.programs import deploy, do, done
+from tests.integration.commands.advice_helpers import fail_by_mismatch, follow, give_up, rent, start
 from tests.integration.commands.final_work_helpers import after_handler, after_on_abort, pay, stay
 from tests.integration.commands.jobs_helpers import as_json
 from tests.integration.commands.show_helpers import list_commands, show
@@ -25,7 +25,7 @@ def list_actions(handle):
 
 
 def test_fork_keeps_the_final_call():
-    handle = start(stay)
+    handle = give_up(stay)
     assert list_actions(handle) == [["fork", "--from-step", "do#4", "--force"], ["dismiss"]]
     for part in f"A fork from rent#1 {REPEATED}2.", "it ran release. Continue it", "Choose one":
         assert part in show(handle.id)
@@ -33,13 +33,13 @@ def test_fork_keeps_the_final_call():
 
 
 def test_fork_repeats_the_undone_work_after_the_final_call():
-    handle = start(lambda ctx: [rent("hold"), pay(ctx), rent("car"), do("payout", flaky=True)])
+    handle = give_up(lambda ctx: [rent("hold"), pay(ctx), rent("car"), do("payout", flaky=True)])
     assert follow(handle.id) == "succeeded"
     assert done == ["hold", "charge", "car", "release car", "release hold", "car", "payout"]
 
 
 def test_fork_that_starts_after_the_final_call_is_suggested_as_usual():
-    handle = start(lambda ctx: [pay(ctx), rent("car"), do("payout", flaky=True)])
+    handle = give_up(lambda ctx: [pay(ctx), rent("car"), do("payout", flaky=True)])
     assert list_actions(handle) == [["fork", "--from-step", "rent#2"], ["dismiss"]]
     assert "withdrawn:" not in show(handle.id).partition("Details:")[0]
 
@@ -82,7 +82,7 @@ def checkout(ctx):
     ids=["on_abort", "handler", "withdrawn on_abort", "nested", "child", "grandchild"],
 )
 def test_only_the_way_onward_is_offered(main):
-    handle = start(main)
+    handle = give_up(main)
     assert list_actions(handle)[1:] == [["dismiss"]]
     assert "whose undo was withdrawn" in show(handle.id)
     assert (follow(handle.id), done.count("charge"), done.count("payout")) == ("succeeded", 1, 1)
@@ -117,7 +117,7 @@ def test_job_that_ran_its_finally_block_is_finished_by_hand():
         handle.fork()
 
 
-@job(kind="final.stay", max_attempts=1)
+@job(kind="final.stay", give_up_on=ConnectionError)
 def child_stay(ctx):
     stay(ctx)
 
@@ -144,25 +144,25 @@ def test_mismatch_before_the_final_call(has_undo):
     first = rent if has_undo else do
     handle = start(lambda ctx: [first("a"), pay(ctx), ctx.wait_signal("go")])
     deploy(lambda ctx: first("b"), max_attempts=1)
-    assert finish(handle) == "failed"
+    fail_by_mismatch(handle)
     text = show(handle.id).partition("Details:")[0]
     assert (REPEATED in text, "revert the change." in text, "--from-step" in text) == (True, True, False)
     assert "could repeat step 'rent#2'" in handle.job.errors[-1]["error"]
 
 
 def test_errors_do_not_advise_an_earlier_fork():
-    handle = start(stay)
+    handle = give_up(stay)
     with pytest.raises(InvalidInput, match=r"could repeat step 'rent#2'.*pass force=True") as raised:
         handle.fork("do#4")
     assert "Fork from" not in str(raised.value)
     assert handle.retry(after_compensations=True).reason.endswith(f'see "belay_jobs show {handle.id}"')
     programs.failures.clear()
-    handle = start(after_handler)
+    handle = give_up(after_handler)
     assert "could repeat step 'rent#1'" in handle.retry().reason
 
 
 def test_fork_that_repeats_final_work_is_reported(caplog):
-    handle = start(stay)
+    handle = give_up(stay)
     for point, count in ((), 1), (("--from-step", "rent#2"), 1), (("--from-step", "do#4"), 0):
         force = ("--force",) if point else ()
         warnings = as_json("belay_jobs", "fork", handle.id, "--dry-run", *point, *force)["warnings"]

@@ -49,7 +49,9 @@ def program(ctx, case: str) -> str:
             approvals.request("Ship order 7?")
         case "compensate":
             ctx.on_abort(work, "undo")
-            work("book")
+            if "book" in broken:
+                broken.remove("book")
+                ctx.fail("cannot book")
         case "child":
             ctx.call(program, "fail")
     return work("finish")
