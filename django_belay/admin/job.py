@@ -50,7 +50,6 @@ def _as_admin_action(name: str) -> Callable[..., HttpResponse]:
 class JobAdmin(BelayModelAdmin):
     """Admin for jobs, with the changelist, actions, detail page, add page and graphs."""
 
-    # Subclasses and stylesheets of existing projects may refer to these column names.
     list_display = ("number", "standing", "what", "tries", "time")
     list_display_links = ("number",)
     list_filter = FILTERS

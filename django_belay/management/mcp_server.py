@@ -291,7 +291,7 @@ class Tools:
     ) -> str:
         self._log([result.job_id for result in results if result.done], message, at)
         by_id = {result.job_id: result for result in results}
-        results = [by_id.get(job_id) or Controlled.missing(job_id) for job_id in dict.fromkeys(job_ids)]
+        results = [by_id.get(job_id, Controlled.missing(job_id)) for job_id in dict.fromkeys(job_ids)]
         jobs = [{**dataclasses.asdict(result), "done": result.done} for result in results]
         return output.dump({"jobs": jobs, **extra})
 

@@ -19,12 +19,11 @@ _REASONS: Final[dict[ReasonCode, str]] = {
     "key_held": "key held by",
     "undone": UNDONE_REASON,
 }
-SLEEP_REASON: Final = "it is sleeping, and a sleep cannot be shortened"
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Controlled:
-    """The result of an operation such as cancel, retry or move on one job.
+    """The result of an operation such as cancel, retry or move on one job. It is true if the job was changed.
 
     Attributes:
         job_id: The job's ID.
@@ -41,8 +40,7 @@ class Controlled:
     requested: bool = False
 
     def __bool__(self) -> bool:
-        """Prefer ``done``. This is false only if a sleep could not be shortened."""
-        return self.reason != SLEEP_REASON
+        return self.done
 
     @property
     def done(self) -> bool:

@@ -10,7 +10,6 @@ from django_belay.contract import envelope
 from django_belay.records.reserved import RETRYING_SCOPE, SLEEP
 from django_belay.records.wait_record import is_same_time, parse_utc_timestamp
 from django_belay.storage.base import Controlled, JobFilter
-from django_belay.storage.base.control import SLEEP_REASON
 
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage
@@ -33,4 +32,6 @@ def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> I
         )
         # Another task of the job may have a backoff to end.
         if is_sleeping and storage.find_signal([RETRYING_SCOPE], str(job_id)) is None:
-            yield Controlled(job_id=job_id, state="ready", reason=SLEEP_REASON)
+            yield Controlled(
+                job_id=job_id, state="ready", reason="it is sleeping, and a sleep cannot be shortened"
+            )

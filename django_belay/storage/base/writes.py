@@ -349,7 +349,8 @@ def _control_rows(
         # The backends give one reason for handlers and cleanups.
         results[result.job_id] = result
         if isinstance(action, Retry) and result.code == "undone":
-            results[result.job_id] = _reject_handled(storage, result.job_id, action) or result
+            rejection = _reject_handled(storage, result.job_id, action)
+            results[result.job_id] = result if rejection is None else rejection
     return [results[pk] for pk in job_ids]
 
 

@@ -112,7 +112,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         elif isinstance(action, Cancel):
             transaction.send("clear_retrying", {"ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
-        results = [special.get(job_id) or _get_result(applied, job_id) for job_id in ids]
+        results = [special[pk] if pk in special else _get_result(applied, pk) for pk in ids]
         if isinstance(action, Retry) and action.has_budget:
             return [self._set_budget(transaction, action, result, now) for result in results]
         return results

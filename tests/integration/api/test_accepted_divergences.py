@@ -169,7 +169,7 @@ def test_freeze_after_a_handler_is_not_lifted():
 
 def test_job_that_an_operator_froze_is_left_alone():
     (handle := later.enqueue("a")).freeze()
-    assert (handle.accept_divergence().done, handle.refresh().state) == (False, "paused")
+    assert (bool(handle.accept_divergence()), handle.refresh().state) == (False, "paused")
 
 
 @pytest.mark.django_db(transaction=True)

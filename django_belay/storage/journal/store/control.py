@@ -102,7 +102,9 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
         else:
             _transition(txn, row, action)
     transitions.propagate(txn)
-    return [results.get(pk) or Controlled(job_id=pk, state=txn.get(pk)["state"]) for pk in job_ids]
+    return [
+        results[pk] if pk in results else Controlled(job_id=pk, state=txn.get(pk)["state"]) for pk in job_ids
+    ]
 
 
 def _control_one(action: Action, job_id: int, txn: Transaction) -> Controlled:
