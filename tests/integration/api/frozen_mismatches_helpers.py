@@ -1,18 +1,11 @@
 """Helpers that ``test_frozen_mismatches.py`` shares with other test modules."""
 
-import pytest
-
 from django_belay import step
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, start
 
 clock = programs.clock
-
-
-@pytest.fixture(autouse=True)
-def freeze_mismatches(clock):
-    pass
 
 
 @step

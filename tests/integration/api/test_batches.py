@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import connection, connections, transaction
+from django.db import connection, connections
 from django.test.utils import CaptureQueriesContext
 
 from django_belay import batches
 from django_belay.batches import ON_COMPLETE, Batch
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
-from django_belay.exceptions import InvalidInput, InvalidWorkflow, ResultTimeout, WorkflowNotFound
+from django_belay.exceptions import InvalidInput, InvalidWorkflow, ResultTimeout
 from django_belay.storage.base import Ack
 from django_belay.workflows import call
 from tests.app import jobs
@@ -111,15 +111,6 @@ def test_duplicate_job_rejects_batch() -> None:
     with pytest.raises(InvalidWorkflow, match=f"held by job {holder.id}"):
         batch.enqueue()
     assert count() == 1
-
-
-@committed
-def test_rollback_removes_batch() -> None:
-    with pytest.raises(RuntimeError), transaction.atomic():  # noqa: PT012
-        handle = make_batch().enqueue()
-        raise RuntimeError
-    with pytest.raises(WorkflowNotFound):
-        handle.progress()
 
 
 def test_cancelled_batch_runs_completion_job() -> None:

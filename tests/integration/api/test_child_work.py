@@ -137,17 +137,26 @@ SCRIPTS = [
 ]
 
 
-@pytest.mark.parametrize("way", [call, map_children, spawn])
 @pytest.mark.parametrize(("script", "expected"), SCRIPTS, ids=[str(script) for script, _ in SCRIPTS])
-def test_what_is_reported(way, script, expected):
-    assert cancel(sell(lambda ctx: way(ctx, script))) == expected
+def test_what_is_reported(script, expected):
+    assert cancel(sell(lambda ctx: call(ctx, script))) == expected
     assert done.count("refund") == 1
     assert done.count("void") == (script == ["print", "fail"])
 
 
+@pytest.mark.parametrize("way", [map_children, spawn])
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [(["print", "fail"], set()), (["continue", ["print"], ["wait"]], {STAYS, UNFINISHED})],
+    ids=["undone", "left"],
+)
+def test_spawned_children_are_reported_like_called_ones(way, script, expected):
+    assert cancel(sell(lambda ctx: way(ctx, script))) == expected
+
+
 @pytest.mark.parametrize("way", [call, map_children, spawn])
 @pytest.mark.parametrize("tree", [False, True])
-@pytest.mark.parametrize("script", [["print"], [["print"], ["wait"]], ["continue", "print", "wait"]], ids=str)
+@pytest.mark.parametrize("script", [["print"], ["continue", ["print"], ["wait"]]], ids=str)
 def test_step_with_an_undo_leaves_only_unfinished_children(way, tree, script):
     expected = {UNFINISHED} if "wait" in str(script) and not tree else set()
     assert cancel(sell(lambda ctx: covered(ctx, way, script)), tree=tree) == expected

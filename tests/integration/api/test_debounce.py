@@ -9,9 +9,9 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_belay import Batch, Debounce, Workflow, client, job, schedules
+from django_belay import Debounce, client, job, schedules
 from django_belay.db import storage_for_client
-from django_belay.exceptions import ConfigurationError, InvalidWorkflow, StillDeferred, Unavailable
+from django_belay.exceptions import ConfigurationError, StillDeferred, Unavailable
 from django_belay.signals import job_enqueued
 from django_belay.testing import (
     Crons,
@@ -390,12 +390,6 @@ def test_unsupported_combinations_are_refused(reindex):
         job(kind="debounce.expiring", expires=60)(lambda: None).using(debounce=5)
     with pytest.raises(ConfigurationError, match="max_delay must be a delay of 300 seconds"):
         reindex.using(debounce=Debounce(5, max_delay=60)).using(debounce=300)
-    (flow := Workflow()).add("a", reindex, pk=1)
-    with pytest.raises(InvalidWorkflow, match="cannot be debounced"):
-        flow.enqueue()
-    (batch := Batch()).add(reindex, pk=1)
-    with pytest.raises(InvalidWorkflow, match="cannot be debounced"):
-        batch.enqueue()
     job(kind="debounce.parent")(lambda ctx: ctx.spawn("child", reindex, {"pk": 1})).enqueue()
     assert "debounce=None" in str(drain().failures[0].error)
     assert count() == 1

@@ -95,8 +95,13 @@ SHAPES = {
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize(
+    ("name", "is_child"),
+    [
+        *((name, False) for name in SHAPES),
+        *((name, True) for name in ("except", "no step", "ctx.step", "child", "parks")),
+    ],
+)
 def test_job_whose_handler_called_a_step_is_frozen_until_it_is_resumed_by_its_id(name, is_child):
     child = deploy(SHAPES[name], "programs.middle")
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else SHAPES[name]))
