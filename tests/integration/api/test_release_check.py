@@ -192,10 +192,11 @@ def test_writes_outside_steps_are_rolled_back():
     assert not Group.objects.exists()
 
 
-def test_divergence_of_an_earlier_release_does_not_count():
+def test_accepted_divergence_does_not_count():
     handle = start(released)
     deploy(lambda ctx: ctx.wait_signal("never"))
-    handle.signal("go")
+    assert programs.freezes(handle)
+    handle.accept_divergence()
     drain()
     deploy(lambda ctx: (do("charge"), ctx.step("pack", list), ctx.first(go=lambda: ctx.wait_signal("never"))))
     earlier = client.replay(handle.id).divergences
