@@ -453,7 +453,7 @@ def test_wait_of_one_task_does_not_make_the_failure_of_another_final():
             raise ConnectionError
 
     async def main():
-        once, twice = step(call), step(max_attempts=2, backoff=[60])(call)
+        once, twice = step(max_attempts=1)(call), step(max_attempts=2, backoff=[60])(call)
         tasks = [asyncio.ensure_future(one) for one in (once(0), once(1), twice(2))]
         tasks[1].add_done_callback(ended.append)
         try:
