@@ -14,12 +14,12 @@ def test_serial_line_continues_after_a_compensation(project):
         def reverse(number: int) -> None:
             note(f"reverse {number}")
 
-        @job(serial="ledger", max_attempts=1)
+        @job(serial="ledger")
         def post(ctx, number: int):
             ctx.on_abort(reverse, number)
             note(f"post {number}")
             if number < 3:
-                raise ValueError
+                ctx.fail("The entry is invalid.")
 
         @job
         def ping(): ...

@@ -128,8 +128,7 @@ def test_step_function_rolls_back_each_failed_attempt(bench: Workbench) -> None:
         create(str(current_step().attempt))
         return 1 / (current_step().attempt - 1)
 
-    bench.run_once(lambda: insert())
-    assert (bench.run().state, groups()) == ("succeeded", ["2"])
+    assert (bench.run_once(lambda: insert()).state, groups()) == ("succeeded", ["2"])
 
 
 def test_cost_of_an_unserializable_value_is_not_rolled_back(bench: Workbench) -> None:

@@ -87,18 +87,20 @@ def test_drain_behaves_like_a_worker(_: int, caplog: pytest.LogCaptureFixture) -
     assert "inside a transaction" not in caplog.text
 
 
-def test_named_step_runs_again_after_a_rollback_to_a_savepoint(bench: Workbench, caplog) -> None:
+@pytest.mark.parametrize(
+    ("repeated", "state"), [(None, "succeeded"), ("kept", "paused"), ("undone", "paused")]
+)
+def test_only_a_rollback_to_a_savepoint_frees_the_name_of_a_step(bench: Workbench, repeated, state) -> None:
     def run(ctx) -> None:
         with transaction.atomic():
             ctx.step("kept", create.__wrapped__, "kept")
             with rolled_back():
                 ctx.step("undone", create.__wrapped__, "undone")
             ctx.step("undone", create.__wrapped__, "undone")
-            assert "twice" not in caplog.text
-            ctx.step("kept", create.__wrapped__, "kept")
-        ctx.step("undone", create.__wrapped__, "undone")
+        if repeated:
+            ctx.step(repeated, create.__wrapped__, repeated)
 
-    assert bench.run_once(run).state == "succeeded"
+    assert bench.run_once(run).state == state
     assert (calls, groups()) == (["kept", "undone", "undone"], ["kept", "undone"])
 
 
@@ -119,15 +121,15 @@ def test_transaction_that_the_job_retried_is_not_repeated_by_a_resume(bench: Wor
     assert (bench.run().state, calls, groups()) == ("succeeded", ["order"] * 3, ["order"])
 
 
-def test_step_runs_again_when_the_job_parks_inside_the_block(bench: Workbench) -> None:
+def test_job_that_waits_inside_the_block_is_frozen_and_rolled_back(bench: Workbench) -> None:
     def run(ctx) -> None:
         with transaction.atomic():
             create("order")
             ctx.sleep("pause", 1)
 
-    bench.run_once(run)
-    bench.clock.advance(2)
-    assert (bench.run().state, calls, groups()) == ("succeeded", ["order"] * 2, ["order"])
+    row = bench.run_once(run)
+    assert (row.state, calls, groups()) == ("paused", ["order"], [])
+    assert "waited inside atomic()" in row.errors[-1]["error"]
 
 
 def test_commit_callback_of_a_step_is_not_lost(bench: Workbench) -> None:
@@ -147,7 +149,8 @@ def test_failing_commit_callback_does_not_count_as_a_rollback(bench: Workbench) 
                 transaction.on_commit(lambda: 1 / 0)
                 ctx.step("order", create.__wrapped__, "order")
 
-    assert (bench.run_once(run).state, calls) == ("succeeded", ["order"])
+    # After a rollback, the second call would run the step again instead of repeating its name.
+    assert (bench.run_once(run).state, calls) == ("paused", ["order"])
 
 
 def test_step_that_breaks_the_transaction_is_not_recorded(bench: Workbench) -> None:
