@@ -7,7 +7,7 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import do, done
-from tests.integration.commands.advice_helpers import child, order, start
+from tests.integration.commands.advice_helpers import child, give_up, order, start
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("restore_registry")]
 
@@ -18,12 +18,12 @@ def reset():
     programs.failures.clear()
 
 
-def open_job(tab, function):
-    return tab.open(f"/admin/belay/job/{start(function).id}/change/")
+def open_job(tab, handle):
+    return tab.open(f"/admin/belay/job/{handle.id}/change/")
 
 
 def test_job_continues_after_its_compensations(tab):
-    page = open_job(tab, order)
+    page = open_job(tab, give_up(order))
     buttons = page.get_by_role("group", name="Actions")
     assert buttons.get_by_role("button").all_text_contents() == [
         "Continue after compensations",
@@ -44,7 +44,7 @@ def test_job_continues_after_its_compensations(tab):
 
 @pytest.mark.full
 def test_parent_is_retried_with_its_children(tab):
-    page = open_job(tab, lambda ctx: ctx.call(child, "needed"))
+    page = open_job(tab, start(lambda ctx: ctx.call(child, "needed")))
     page.get_by_role("button", name="Retry with child jobs").click()
     assert page.get_by_label("Also retry failed and cancelled child jobs").is_checked()
     tab.assert_accessible()
@@ -56,7 +56,7 @@ def test_parent_is_retried_with_its_children(tab):
 
 @pytest.mark.full
 def test_fork_lists_its_repeats_before_it_starts(tab):
-    page = open_job(tab, lambda ctx: [do("charge"), ctx.wait_signal("go")])
+    page = open_job(tab, start(lambda ctx: [do("charge"), ctx.wait_signal("go")]))
     page.get_by_text("More actions").click()
     page.get_by_role("button", name="Fork", exact=True).click()
     page.get_by_label("Run again from").select_option("do#1")
