@@ -480,4 +480,4 @@ def test_long_pause_parks_a_job_in_a_transaction():
 
     deploy(lambda: rejected(), kind="programs.rejected").enqueue()
     deploy(main).enqueue()
-    assert (drain().counts, done) == ({"retry": 1, "snooze": 1}, [])
+    assert (drain().counts, done) == ({"snooze": 2}, [])
