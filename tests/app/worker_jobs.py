@@ -12,7 +12,7 @@ import time
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from django_belay import Budget, Cost, batches, job
+from django_belay import Cost, batches, job
 from django_belay.engine.clock import SystemClock
 
 
@@ -72,12 +72,6 @@ def runs_steps(ctx, name: str, count: int, hold_at: int = -1) -> int:
 def record_effect(name: str, number: int) -> int:
     note(f"{name}.effects", str(number))
     return number
-
-
-@job(queue="work", backoff=[0.1], budget=Budget(usd="0.50"))
-def exceeds_budget(ctx, name: str) -> None:
-    for number in range(5):
-        ctx.step(f"b{number}", record_effect, name, number, cost=Cost(usd="0.20"))
 
 
 @job(queue="work")

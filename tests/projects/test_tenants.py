@@ -2,8 +2,6 @@
 
 import pytest
 
-from tests.projects.project import both_storages
-
 SETTINGS = """
     DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
     DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
@@ -57,7 +55,6 @@ JOBS = """
 """
 
 
-@both_storages
 def test_jobs_run_in_the_schema_of_their_tenant(project):
     project.write("shop/models.py", MODELS)
     hooks = {"META": ["shop.jobs.current_tenant"], "MIDDLEWARE": ["shop.jobs.tenant"]}

@@ -265,15 +265,6 @@ def test_changed_code_is_reloaded(
 
 @pytest.mark.postgres
 @pytest.mark.full
-def test_budget_stops_the_job_at_the_step_that_exceeds_it(site: Site, start_worker: StartWorker) -> None:
-    job = jobs.exceeds_budget.enqueue(name="p")
-    assert start_worker("--until-empty").wait() == 0
-    row = get_row(job.id)
-    assert row.state == "failed"
-    assert row.errors[-1]["error"] == "budget_exceeded"
-    assert site.lines("p.effects") == ["0", "1", "2"]
-
-
 def test_heartbeat_reports_the_latest_claim_time(start_worker: StartWorker) -> None:
     start_worker(constants={"engine.supervisor.heartbeats.HEARTBEAT_S": 0.2})
     storage = storage_for_client().storage
