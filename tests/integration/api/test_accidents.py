@@ -171,19 +171,24 @@ def test_decision_runs_the_compensations(clock, function, options, max_attempts)
     assert (handle.refresh().state, len(cleanup_jobs())) == ("failed", 1)
 
 
-def test_bug_in_the_fallback_of_a_handler_is_an_accident():
+@pytest.mark.parametrize(
+    ("fallback", "work"),
+    [(lambda ctx: do("fallback"), ["charge", "fallback"]), (lambda ctx: ctx.sleep("pause", 60), ["charge"])],
+    ids=["step", "sleep"],
+)
+def test_bug_in_the_fallback_of_a_handler_is_an_accident(fallback, work):
     def function(ctx):
         charge()
         try:
             verify()
         except Declined:
-            do("fallback")
+            fallback(ctx)
             {}["missing"] if down else None
 
     handle = run(function)
-    assert (handle.state, done) == ("paused", ["charge", "fallback"])
+    assert (handle.state, done) == ("paused", work)
     down.clear()
-    assert (resume(handle), done) == ("succeeded", ["charge", "fallback"])
+    assert (resume(handle), done) == ("succeeded", work)
 
 
 def withdraws(ctx):
