@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any
 
 from django.db.models import BigIntegerField, Count, Exists, Func, Max, OuterRef, QuerySet, Sum
 from django.db.models.fields.json import KT
@@ -15,13 +15,11 @@ from django_belay import conf
 from django_belay.contract.admission import Rate
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
-from django_belay.records.reserved import BOOKING_SCOPE, LINE_SCOPE
+from django_belay.problems import legacy
+from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_first_ticket_key
 from django_belay.records.step_lines import KEY_END, SINCE_END, get_key_prefix, get_scope
-
-#: The number of keys whose bookings are read.
-MAX_BOOKINGS: Final = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +100,7 @@ def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
         name=name,
         used=used,
         waiting=tickets.count() + sum(parked.values()),
-        backlog=max([now, *ends, *_read_bookings(limit, now)]) - now,
+        backlog=max([now, *ends, *legacy.read_bookings(limit, now)]) - now,
         paused_keys=len(pauses),
         paused_until=max(pauses.values(), default=None),
     )
@@ -125,12 +123,3 @@ def _count_parked(name: str) -> dict[str, int]:
     )
     by_key = waiters.filter(Exists(parked)).values(key=Substr("name", 1, KEY_END))
     return dict(by_key.annotate(jobs=Count("job", distinct=True)).values_list("key", "jobs"))
-
-
-def _read_bookings(limit: StepLimit, now: datetime) -> list[datetime]:
-    """Return the last time that a worker of 1.2 booked for each key, unless that job has finished."""
-    signals = _get_signals(BOOKING_SCOPE).filter(name__startswith=limit.identity)
-    payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
-    ends = {one["job"]: from_ms(one["until"]) for one in payloads if one["until"] > to_ms(now)}
-    unfinished = stored_jobs().filter(pk__in=ends, finished_at=None).values_list("pk", flat=True)
-    return [ends[job_id] for job_id in unfinished]

@@ -1,1 +1,1 @@
-"""The parts of the engine that exist only for the data of earlier releases. ``durable`` has its own."""
+"""The parts of the engine that exist only for the stored data of earlier releases. ``durable`` has its own."""

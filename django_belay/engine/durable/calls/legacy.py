@@ -1,4 +1,4 @@
-"""The matching of calls that only the step histories of earlier releases need.
+"""The matching of calls that only the stored step histories of earlier releases need.
 
 The first release did not link a step to the waits inside it. Version 1 of the rules identified an enqueue by its whole
 row, and a ``ctx.now()`` call by its callers' bytecode.

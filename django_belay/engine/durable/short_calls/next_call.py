@@ -11,15 +11,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import list_entries
 from django_belay.contract.job import JSON
 from django_belay.engine.caller.sequences import CallSequence, get_caller
-from django_belay.engine.durable.calls import earlier, keys
+from django_belay.engine.durable.calls import earlier
 from django_belay.engine.durable.calls.identities import name_child_call
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.children.child_jobs import read_ids
@@ -31,8 +29,9 @@ from django_belay.engine.durable.history.earlier_calls import (
     find_task_paths,
     is_ahead,
 )
+from django_belay.engine.durable.short_calls import legacy
 from django_belay.engine.durable.tasks import find_sequence, is_caller
-from django_belay.exceptions import ConfigurationError, JobNotFound
+from django_belay.exceptions import ConfigurationError
 from django_belay.records.effects import read_effects
 from django_belay.records.reserved import CALLED, SPAWN
 from django_belay.records.step_history import CallName, join_path, read_value
@@ -142,17 +141,6 @@ def _is_child_of_kind(job_run: DurableRun, child: EarlierCall, kinds: Collection
 
 
 def _has_kind(job_run: DurableRun, kind: str | None, job_ids: list[int], kinds: Collection[str]) -> bool:
-    """Compare a recorded kind. Releases before 1.4 record none, so it is read from the job that they started."""
-    if kind is not None or not (job_ids and kinds):
-        return kind in kinds
-    found: list[str] = []
-
-    def read() -> None:
-        with job_run.run.engine(), suppress(JobNotFound):
-            found.append(job_run.steps.retry(lambda: job_run.services.storage.get_job(job_ids[0])).kind)
-
-    if find_running_loop() is None:
-        read()
-    else:
-        keys.call_off_loop(read, job_run.services.hooks)
-    return any(kind in kinds for kind in found)
+    if kind is None and job_ids and kinds:
+        kind = legacy.read_kind(job_run, job_ids[0])
+    return kind in kinds

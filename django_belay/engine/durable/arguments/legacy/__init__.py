@@ -1,1 +1,1 @@
-"""The handling of arguments that only the step histories of earlier releases need."""
+"""The handling of arguments that only the stored step histories of earlier releases need."""
