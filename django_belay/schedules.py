@@ -41,7 +41,6 @@ from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.parsing.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
-from django_belay.records.reserved import CRON_SCOPE
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow, Storage
 
@@ -68,8 +67,6 @@ __all__ = [
 ]
 
 MAX_NEXT_RUNS = 1_000
-#: Notes that a schedule's pause row has been deleted. Programs may still call ``delete()`` after ``resume()``.
-_RESUMED = "resumed:"
 
 Origin = Literal["settings", "row", "row over settings"]
 
@@ -219,7 +216,7 @@ def delete(name: str) -> None:
         InvalidCron: The schedule does not exist, or exists only in the settings.
     """
     entry = _Schedules.read().find(name)
-    if not (_storage().delete_cron(entry.name) or _storage().clear_signal(CRON_SCOPE, _RESUMED + name)):
+    if not _storage().delete_cron(entry.name):
         setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
         raise InvalidCron(
             f"Schedule {name!r:.80} is defined in {setting}. Remove it there, or pause it instead."
@@ -434,7 +431,6 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
     else:
         record_edit(storage, configured, now)  # First, so that no worker catches up on the pause.
         storage.delete_cron(name)
-        storage.put_signal(CRON_SCOPE, _RESUMED + name, None, now=now)
     return get(name)
 
 

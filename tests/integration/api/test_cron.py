@@ -425,15 +425,13 @@ def test_entry_paused_while_no_worker_ran_does_not_catch_up(clock: SimClock) -> 
         assert schedules.get("echo").last_slot == minute(12, 1)
 
 
-def test_entry_can_be_deleted_once_after_a_pause() -> None:
-    """Programs for earlier releases delete the copy that a pause stored."""
+def test_entry_can_be_deleted_only_while_it_is_paused() -> None:
     with settings_with(CRONS={"echo": ENTRY}):
         schedules.pause("echo")
         belay_cron("delete", "echo")
         assert not schedules.get("echo").paused
         schedules.pause("echo")
         schedules.resume("echo")
-        schedules.delete("echo")
         with pytest.raises(InvalidCron, match=r'is defined in BELAY\["CRONS"\]'):
             schedules.delete("echo")
 
