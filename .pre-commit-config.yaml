@@ -30,7 +30,7 @@ repos:
         files: ^(django_belay/|pyproject\.toml)
       - id: fast-tests
         name: tests without a database
-        entry: python -m pytest -q tests/unit -m "not slow"
+        entry: python -m pytest -q tests/unit --tier=quick
         language: system
         pass_filenames: false
         files: \.(py|sql|toml)$

@@ -14,8 +14,8 @@ def main() -> None:
     from example_project import bootstrap
     from tests import suites
 
-    options, _ = suites.parse(sys.argv[1:])
-    extra = "dev" if "browser" in options.suites or options.affected else "test"
+    selected, _ = suites.parse(sys.argv[1:])
+    extra = "dev" if "browser" in selected else "test"
     sys.exit(suites.main(bootstrap.enter(extra, module="tests", arguments=sys.argv[1:])))
 
 

@@ -23,14 +23,7 @@ from hypothesis import HealthCheck, Phase, settings
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
-from tests.selection import (
-    LONGEST_TEST,
-    add_markers,
-    find_middle_cases,
-    is_slow_module,
-    needs_postgres,
-    runs_without_full,
-)
+from tests.tiers import TIERS, get_tier, includes
 
 pytest.register_assert_rewrite(
     *(".".join(path.relative_to(ROOT).with_suffix("").parts) for path in ROOT.glob("tests/**/*_helpers.py"))
@@ -57,8 +50,7 @@ os.environ.setdefault("BELAY_NO_VENV", "1")
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("belay", "django_belay").addoption
     add("--postgres", choices=SOURCES, help="the PostgreSQL server to use (default: the first available)")
-    add("--stress", "--run-slow", action="store_true", help="also run the stress tests, which take minutes")
-    add("--no-full", action="store_true", help="leave out the tests that only .ci/run --full runs")
+    add("--tier", choices=TIERS, help="the last tier to run (default: quick, or release if paths are given)")
     add("--reverse", action="store_true", help="run the tests in reverse order")
     add("--shuffle", type=int, metavar="SEED", help="run each module's tests in a random order")
     add("--require-vectors", action="store_true", help="fail if the contracts' test vectors are missing")
@@ -94,33 +86,39 @@ def pytest_configure(config: pytest.Config) -> None:
                 raise pytest.UsageError(f"No test vectors at {VECTORS / name}. Set BELAY_SHARED_FIXTURES.")
 
 
-def is_quick_run(config: pytest.Config) -> bool:
-    return config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
+def get_last_tier(config: pytest.Config) -> str:
+    return config.getoption("--tier") or (
+        "release" if config.args_source == config.ArgsSource.ARGS else "quick"
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Don't import the slow modules for the quick suite."""
-    is_slow = collection_path.match("test_*.py") and is_slow_module(os.path.relpath(collection_path, ROOT))
-    return (is_slow and is_quick_run(config)) or None
+    """Save the time to import a module whose directory is in a later tier, unless it mentions an earlier marker."""
+    if not collection_path.match("test_*.py"):
+        return None
+    path, storage = os.path.relpath(collection_path, ROOT), config.getoption("--belay-storage")
+    source = collection_path.read_text(encoding="utf-8")
+    backend = ["journal"] if "mark.journal" in source else []
+    choices = [backend, *([tier, *backend] for tier in TIERS if f"mark.{tier}" in source)]
+    is_needed = any(includes(get_last_tier(config), get_tier(path, markers, storage)) for markers in choices)
+    return None if is_needed else True
 
 
-@pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    backend = config.getoption("--belay-storage")
+def is_selected(item: pytest.Function, config: pytest.Config) -> bool:
+    storage = config.getoption("--belay-storage")
+    markers = {marker.name for marker in item.iter_markers()}
+    if storage == "postgres":
+        can_run = "journal" not in markers
+    else:
+        can_run = "postgres" not in markers and "postgres_server" not in item.fixturenames
+    return can_run and includes(get_last_tier(config), get_tier(item.nodeid, markers, storage))
+
+
+@pytest.hookimpl(tryfirst=True)  # before pytest-django orders the tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     selected, deselected = [], []
     for item in items:
-        add_markers(item)
-        is_excluded = (
-            (is_quick_run(config) and item.get_closest_marker("slow"))
-            or (config.getoption("--no-full") and not runs_without_full(item, backend))
-            or (item.get_closest_marker("stress") and not config.getoption("--stress"))
-            or (needs_postgres(item) and backend == "journal")
-        )
-        (deselected if is_excluded else selected).append(item)
-    if config.getoption("--no-full"):
-        middle_cases = find_middle_cases(selected)
-        selected = [item for item in selected if item not in middle_cases]
-        deselected += middle_cases
+        (selected if is_selected(item, config) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     if config.getoption("--reverse"):
         selected.reverse()
@@ -128,11 +126,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         random.Random(config.getoption("--shuffle")).shuffle(selected)
         selected.sort(key=lambda item: item.path)
     items[:] = selected
-
-
-@pytest.hookimpl(tryfirst=True)  # after pytest-django has ordered the tests, and before xdist reports them
-def pytest_collection_finish(session: pytest.Session) -> None:
-    session.items.sort(key=lambda item: (item.nodeid != LONGEST_TEST, not item.get_closest_marker("process")))
 
 
 @pytest.hookimpl(wrapper=True)

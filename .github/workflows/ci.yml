@@ -28,6 +28,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # Some tests run earlier releases.
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
@@ -35,12 +36,8 @@ jobs:
           cache-dependency-path: constraints.txt
       # Tests that need the contracts' vectors are skipped, because the vectors are not in the repository.
       # The runner has Docker, which the tests would otherwise prefer to the embedded server.
-      - name: Run the quick suite
-        run: python3 -m tests --postgres=embedded
-      - name: Run the slower suites
-        run: python3 -m tests --postgres=embedded --suite=slow --suite=processes --suite=journal --no-full
-      - name: Open every page and run every command in the older project
-        run: python3 -m tests --postgres=embedded --belay-project=older tests/older -n 0
+      - name: Run the merge tier
+        run: python3 -m tests --postgres=embedded --tier=merge --suite=core --suite=postgres --suite=journal --suite=older
 
   postgresql:
     name: PostgreSQL 17
@@ -72,7 +69,7 @@ jobs:
           python-version: "3.13"
           cache: pip
           cache-dependency-path: constraints.txt
-      - name: Run the quick suite
+      - name: Run the quick tier
         run: python3 -m tests --postgres=embedded
       - name: Run real workers, isolated jobs and a journal's owner
         if: ${{ !cancelled() }}

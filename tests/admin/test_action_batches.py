@@ -27,7 +27,7 @@ from tests.admin.helpers import act, confirm, finish_action, insert, make_failed
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 FAILED = Failed(error={"error": "boom"})
 LimitBatches = Callable[..., None]

@@ -47,7 +47,6 @@ def test_replays_are_off_by_default(admin_client: Client) -> None:
     assert act(admin_client, "replay", ids=make_succeeded_job(b"1")).status_code == 403
 
 
-@pytest.mark.slow
 def test_replay_reports_divergence() -> None:
     job_id = make_succeeded_job(b'"another value"')
     with override_belay(ADMIN_REPLAY=True):
@@ -63,7 +62,7 @@ def test_replay_reports_divergence() -> None:
     assert LogEntry.objects.filter(object_id=job_id, change_message="Replayed.").count() == 2
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_bulk_replay_reports_each_outcome(admin_client: Client) -> None:
     matching, diverging = make_succeeded_job(b'"a value to hide"'), make_succeeded_job(b"2")
     with override_belay(ADMIN_REPLAY=True):
@@ -72,7 +71,6 @@ def test_bulk_replay_reports_each_outcome(admin_client: Client) -> None:
     assert f"diverged from its step history: {diverging}." in messages[1]
 
 
-@pytest.mark.slow
 def test_replay_reports_timeout_and_missing_job() -> None:
     assert replay_in_subprocess(2**40, timeout_s=0.01) == {"refused": "the replay timed out after 0.01 s"}
     assert str(2**40) in str(replay_in_subprocess(2**40)["refused"])

@@ -50,7 +50,6 @@ def history(job_id: int) -> list[str]:
     return list(LogEntry.objects.filter(object_id=job_id).values_list("change_message", flat=True))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", BULK_ACTIONS)
 def test_action_requires_its_permission(name: str) -> None:
     action = ACTIONS[name]

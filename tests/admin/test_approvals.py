@@ -116,7 +116,6 @@ def test_invalid_answer_is_shown_again_and_rejection_needs_no_data(admin_client:
     assert LogEntry.objects.count() == 1
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("missing", ["view_job", "view_job_payload", "signal_job"])
 def test_permissions(missing: str) -> None:
     [job_id] = start(7)

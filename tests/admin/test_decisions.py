@@ -105,7 +105,6 @@ def test_fork_asks_for_approval_again(operator: Client) -> None:
     assert [request.job_id for request in approvals.pending()] == [newest("refund")]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("missing", ["", "signal_job", "view_job_payload"])
 def test_keeping_a_decision_requires_the_permissions_to_answer(missing: str) -> None:
     job_id = refund.enqueue().id

@@ -177,7 +177,6 @@ def test_timeline_payloads_require_permission(viewer: Client, admin_client: Clie
     assert viewer.get(value, {"of": "input"}).status_code == 403
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("page", ["change", "progress", "value", "tree"])
 def test_job_pages_require_view_permission(client: Client, page: str) -> None:
     job = jobs.echo.enqueue(1)

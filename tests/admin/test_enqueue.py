@@ -300,7 +300,6 @@ def test_only_registered_job_functions_can_be_run(admin_client: Client) -> None:
     assert client.list_jobs() == []
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("missing", ["", "view_job", "enqueue_job"])
 def test_permissions(missing: str) -> None:
     user = user_with(*{"view_job", "enqueue_job", "add_job", "retry_job"} - {missing})

@@ -145,7 +145,7 @@ def test_first_seen_is_the_first_attempt_with_that_exception() -> None:
     assert (group.first_seen, group.last_seen) == (now - timedelta(hours=2), now)
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
     expected = [{*fail("smtp"), *fail("smtp", for_good=False)}, {*fail("key")}, {*fail("other key")}]
     expected.append({*fail("fail")})

@@ -30,7 +30,6 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.api.programs import deploy, do, done
 
 clock, outage = programs.clock, accidents.outage
-pytestmark = [pytest.mark.needs_owner, pytest.mark.every_case]
 
 KIND = "programs.child"
 

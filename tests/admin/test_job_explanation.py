@@ -101,7 +101,7 @@ def part(seconds: int) -> None:
     conf.clock().advance(seconds)  # type: ignore[attr-defined]
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_durations_exclude_waits_and_include_nested_steps(admin_client, belay_clock):
     job_id = timed.enqueue().id
     drain(with_scheduled=True)
@@ -533,7 +533,6 @@ def test_fork_replaces_the_original_only_on_request_and_with_permission(admin_cl
     assert {"Retry", "Fork"}.isdisjoint(buttons(admin_client, job_id)[1])
 
 
-@pytest.mark.slow
 def test_forked_job_leads_to_its_fork(admin_client):
     job_id = start(gives_up)
     fork = client.fork(job_id)
@@ -542,7 +541,6 @@ def test_forked_job_leads_to_its_fork(admin_client):
     assert (text.count(f"forked as job {fork.id}"), "replace" in text) == (1, False)
 
 
-@pytest.mark.slow
 def test_replacement_of_a_workflow_member_is_not_preselected(admin_client):
     workflow = Workflow("trip")
     workflow.add("book", booking)

@@ -132,7 +132,6 @@ async def apay(card, amount):
     raise ValueError
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("function", "amount"),
     [

@@ -27,7 +27,7 @@ from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
 from tests.project_kind import User
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 
 
 def read(client: Client, name: str = "admin:belay_overview") -> str:

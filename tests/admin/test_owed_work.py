@@ -20,7 +20,6 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.api.programs import cleanup_jobs, done, failures, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @step

@@ -22,7 +22,7 @@ from tests.admin.helpers import run_action, user_with
 from tests.integration.manual_worker import ack, claim, run, storage
 from tests.project_kind import User
 
-pytestmark = [pytest.mark.django_db, pytest.mark.every_case]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("key", ["omitted", "attempt", "error", "type", "reason", "detail", "traceback"])
@@ -99,10 +99,10 @@ def test_cancel_reason_is_payload(
     [
         "Cancelled. Reason",
         "Cancelled through MCP. Reason",
-        pytest.param("Abgebrochen. Grund", marks=pytest.mark.full),
-        pytest.param("Annulé. Motif ", marks=pytest.mark.full),
-        pytest.param("Annulée. Motif\xa0", marks=pytest.mark.full),
-        pytest.param("İptal edildi. Neden", marks=pytest.mark.full),
+        pytest.param("Abgebrochen. Grund", marks=pytest.mark.release),
+        pytest.param("Annulé. Motif ", marks=pytest.mark.release),
+        pytest.param("Annulée. Motif\xa0", marks=pytest.mark.release),
+        pytest.param("İptal edildi. Neden", marks=pytest.mark.release),
     ],
 )
 def test_reason_that_a_released_version_logged(

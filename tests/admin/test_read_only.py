@@ -35,7 +35,6 @@ def test_input_and_result_require_payload_permission(viewer: Client, admin_clien
     assert "&lt;b&gt;a result to hide" in visible
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     "query", ["input__value__startswith=a", "meta=1", "errors__0__error=x", "result__isnull=1"]
 )

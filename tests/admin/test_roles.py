@@ -67,7 +67,7 @@ def test_same_name_for_both_groups_is_rejected() -> None:
         roles("--viewers", "x", "--operators", "x")
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_missing_tables_suggest_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise ProgrammingError('relation "auth_permission" does not exist')

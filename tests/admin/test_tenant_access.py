@@ -15,8 +15,6 @@ from django_belay.contrib.health import require_monitoring_access
 from django_belay.contrib.sse import event_stream, job_status
 from django_belay.db import tenants
 
-pytestmark = pytest.mark.every_case
-
 AUTH = "django.contrib.auth"
 
 

@@ -32,17 +32,13 @@ def navigation(page: Any) -> list[str]:
     return re.findall(r"<a [^>]+>(\w+)", row)
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("theme", "sites"),
     [
         ("django", ("admin", "ops")),
         ("django", ("ops",)),
-        *(
-            pytest.param(theme, ("admin", "ops"), marks=pytest.mark.full)
-            for theme in THEMES
-            if theme != "django"
-        ),
+        *((theme, ("admin", "ops")) for theme in THEMES if theme != "django"),
     ],
 )
 def test_pages_stay_in_their_site(

@@ -21,7 +21,7 @@ from tests.behaviour.operations import claim_under_limits
 from tests.integration.manual_worker import claim, storage
 from tests.project_kind import User
 
-pytestmark = [pytest.mark.django_db, pytest.mark.full]
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 
 class RefundForm(forms.Form):

@@ -76,7 +76,9 @@ def test_progress_and_links(viewer: Client) -> None:
 
 
 @pytest.mark.usefixtures("each_reader")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 5))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 5))]
+)
 def test_each_workflow_is_listed_once_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members are interleaved and inserted at different times, and workflows share timestamps."""
     generator = random.Random(seed)

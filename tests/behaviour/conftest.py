@@ -59,6 +59,11 @@ def one_owner() -> None:
     """
 
 
+#: The tier markers of the parameters of ``store``. The engine's tests depend less on the backend.
+STORE_MARKS = {"remote": pytest.mark.merge, "recovering": pytest.mark.release}
+ENGINE_STORE_MARKS = {**STORE_MARKS, "postgres": pytest.mark.merge, "remote": pytest.mark.release}
+
+
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize ``store`` with every backend that supports the test's other fixtures."""
     if "store" in metafunc.fixturenames:
@@ -66,7 +71,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         storages = ["postgres"] if POSTGRES_ONLY_FIXTURES & requested else ["postgres", "journal", "remote"]
         if "journal" in storages and not SINGLE_OWNER_FIXTURES & requested:
             storages.append("recovering")
-        metafunc.parametrize("store", storages, indirect=True)
+        marks = ENGINE_STORE_MARKS if metafunc.definition.path.parent.name == "engine" else STORE_MARKS
+        cases = [pytest.param(name, marks=marks.get(name, ())) for name in storages]
+        metafunc.parametrize("store", cases, indirect=True)
 
 
 @pytest.fixture

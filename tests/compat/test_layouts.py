@@ -12,6 +12,8 @@ from django_belay.storage.journal.store.layouts import ENCODED_FIELDS, get_layou
 from tests.compat import samples
 from tests.compat.scenario import SINCE_OUTBOX
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("release", SINCE_OUTBOX, ids=lambda path: path.name)
 def test_released_values_are_read_and_written_unchanged(release):

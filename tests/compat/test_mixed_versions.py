@@ -195,6 +195,7 @@ PAYMENT = """
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_undo", [False, True])
 def test_unanswered_call_keeps_its_key_after_an_upgrade(project, previous_source, has_undo):
     project.create(PAYMENT.replace("UNDO = False", f"UNDO = {has_undo}"))
@@ -224,6 +225,7 @@ MAIL = """
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
 def test_rate_limit_and_its_line_outlast_an_upgrade(project, previous_source):
     def run(source, code):

@@ -20,6 +20,8 @@ from tests.compat.surface import (
 )
 from tests.prerequisites import ROOT
 
+pytestmark = pytest.mark.quick
+
 #: What 2.0 removes from the API of 1.5. The upgrade guide gives the replacements.
 REMOVED = (
     "AsyncJobContext.end_steps (async)",
@@ -94,14 +96,14 @@ def test_public_api_has_only_additions(release):
     assert breaking_changes(read_promised(release, "surface.json"), describe()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.parametrize("release", RECORDED, ids=lambda path: path.name)
 def test_integrations_have_only_additions(release):
     current = describe() | describe_integrations()
     assert breaking_changes(read_promised(release, "integrations.json"), current) == []
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_each_listed_change_is_a_difference_from_the_recording():
     released = read(RELEASE_1_5, "surface.json") | read(RELEASE_1_5, "integrations.json")
     current = describe() | describe_integrations()

@@ -9,6 +9,8 @@ import pytest
 from django_belay import JobContext, JobFunction, current_context
 from tests.compat.surface import RETURNED, describe, describe_integrations
 
+pytestmark = pytest.mark.quick
+
 
 def iter_annotated(value):
     """Yield a function with its overloads, or a class with the methods that it has from this package."""
@@ -26,7 +28,7 @@ def iter_annotated(value):
         yield from (value, *get_overloads(value))
 
 
-@pytest.mark.parametrize("describe", [describe, pytest.param(describe_integrations, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("describe", [describe, pytest.param(describe_integrations, marks=pytest.mark.merge)])
 def test_every_annotation_can_be_resolved(describe):
     paths = [key.split()[0] for key in describe() if key.startswith("django_belay") and ":" in key]
     paths += [f"django_belay.{path}" for path in RETURNED]

@@ -20,7 +20,7 @@ from soak import reference_codec
 from tests.unit.journal.expiry import compact_by_age
 from tests.unit.journal.history import History
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.merge
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=16_384, reserve_bytes=0)
 SCALARS = (
@@ -116,7 +116,7 @@ class MixedHistory:
         return Operation(at=self.core.now, client="c", effects=body, op="ack", request=self.number)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in (1, 2))])
 def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
@@ -152,7 +152,7 @@ def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path)
         mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in expected["jobs"]]
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")

@@ -21,6 +21,8 @@ from tests.prerequisites import ROOT
 from .owners_helpers import add
 from .waiting import wait_until
 
+pytestmark = pytest.mark.merge
+
 MANAGE = """
 import sys
 from django.conf import settings

@@ -27,8 +27,6 @@ from .replace_helpers import insert
 from .two_projects_helpers import Projects
 from .waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def journal(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[JournalDirectory]:

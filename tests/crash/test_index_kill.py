@@ -11,8 +11,6 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
-import pytest
-
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import open_journal
 from django_belay.storage.journal.format.manifest import Retention
@@ -22,8 +20,7 @@ from tests.behaviour.index_contents import index_rows, read_watermark, store_row
 from tests.crash.index_owner import OPTIONS
 from tests.prerequisites import ROOT
 
-KILLS = 4
-MANY_KILLS = 60
+KILLS = int(os.environ.get("BELAY_KILL_ROUNDS", "4"))
 
 
 def run_and_kill(directory: Path, rounds: int) -> None:
@@ -36,9 +33,7 @@ def run_and_kill(directory: Path, rounds: int) -> None:
         os.kill(process.pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("kills", [KILLS, pytest.param(MANY_KILLS, marks=pytest.mark.stress)])
-@pytest.mark.full
-def test_index_matches_the_store_after_each_kill(tmp_path: Path, kills: int) -> None:
+def test_index_matches_the_store_after_each_kill(tmp_path: Path) -> None:
     store_path, index_path = tmp_path / "store", tmp_path / "index.sqlite3"
     create_store(
         str(store_path), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True
@@ -46,7 +41,7 @@ def test_index_matches_the_store_after_each_kill(tmp_path: Path, kills: int) -> 
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    for _ in range(kills):
+    for _ in range(KILLS):
         run_and_kill(tmp_path, rng.randint(1, 12))
         before = read_watermark(index_path)
         now = datetime.now(UTC)

@@ -197,24 +197,13 @@ def kill_inside_a_large_write(base: str, rng: random.Random, size: int) -> bool:
     return isinstance(result, JournalError)
 
 
-@pytest.mark.full
 def test_torn_large_write_loses_no_confirmed_records(base: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    for number in range(MAX_LARGE_ROUNDS):
-        if kill_inside_a_large_write(base, rng, LARGE_BYTES[number % len(LARGE_BYTES)]):
-            return
-    pytest.fail(f"None of the {MAX_LARGE_ROUNDS} kills tore a record.")
-
-
-@pytest.mark.stress
-def test_two_hundred_kills_inside_large_writes(base: str) -> None:
-    seed = random.randrange(1 << 32)
-    rng = random.Random(seed)
-    torn = dict.fromkeys(LARGE_BYTES, 0)
-    for size in LARGE_BYTES:
-        for _ in range(50):
-            torn[size] += kill_inside_a_large_write(base, rng, size)
-    print(f"seed {seed}; torn records per 50 kills, by record size: {torn}")
-    assert sum(torn.values()) >= 20
+    torn = 0
+    for number in range(max(ROUNDS, MAX_LARGE_ROUNDS)):
+        torn += kill_inside_a_large_write(base, rng, LARGE_BYTES[number % len(LARGE_BYTES)])
+        if torn and number + 1 >= ROUNDS:
+            break
+    assert torn, "None of the kills tore a record."

@@ -15,10 +15,11 @@ from .owner_kills_helpers import assert_confirmed_writes, open_store, wait_for_p
 from .owners import Client, managed_owners
 from .waiting import wait_until
 
+pytestmark = pytest.mark.merge
+
 WRITE = ("--durability", "write")
 
 
-@pytest.mark.slow
 def test_backup_has_every_write_that_was_confirmed_before_it(tmp_path: Path) -> None:
     backups = []
 

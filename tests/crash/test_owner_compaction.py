@@ -180,7 +180,6 @@ def list_candidates(owners: Owners) -> set[Path]:
 
 
 @pytest.mark.parametrize("durability", ["write", "sync"])
-@pytest.mark.full
 def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -> None:
     with managed_owners(tmp_path / "belay", durability=durability, compact=1, share=0.1) as owners:
         with closing(owners.connect()) as store:

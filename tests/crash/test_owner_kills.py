@@ -23,7 +23,7 @@ from .owners import Client, Owners, managed_owners
 from .waiting import wait_until
 
 CLIENTS = 8
-ROUNDS = 200  # for each durability
+ROUNDS = int(os.environ.get("BELAY_KILL_ROUNDS", "10"))  # for each durability
 #: Start a new store after this many kills, to keep it small.
 ROUNDS_PER_STORE = 20
 RECOVERY_TARGET_S = 2.0
@@ -49,7 +49,8 @@ def work_and_kill(
     return clients
 
 
-@pytest.mark.parametrize("durability", ["write", "sync"])
+@pytest.mark.merge
+@pytest.mark.parametrize("durability", ["write", pytest.param("sync", marks=pytest.mark.release)])
 def test_killed_owner_loses_nothing_and_applies_nothing_twice(tmp_path: Path, durability: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
@@ -59,16 +60,15 @@ def test_killed_owner_loses_nothing_and_applies_nothing_twice(tmp_path: Path, du
     assert_confirmed_writes(owners.journal_dir, clients)
 
 
-@pytest.mark.stress
 @pytest.mark.parametrize("durability", ["write", "sync"])
-def test_two_hundred_kills(tmp_path: Path, durability: str) -> None:
+def test_many_kills(tmp_path: Path, durability: str) -> None:
     seed = random.randrange(1 << 32)
     rng = random.Random(seed)
     recovery_times: list[float] = []
     requests = 0
-    for number in range(ROUNDS // ROUNDS_PER_STORE):
+    for number, done in enumerate(range(0, ROUNDS, ROUNDS_PER_STORE)):
         with managed_owners(tmp_path / f"belay{number}", durability=durability) as owners:
-            clients = work_and_kill(owners, rng, ROUNDS_PER_STORE, recovery_times)
+            clients = work_and_kill(owners, rng, min(ROUNDS_PER_STORE, ROUNDS - done), recovery_times)
         assert_confirmed_writes(owners.journal_dir, clients)
         requests += sum(client.done for client in clients)
     recovery_times.sort()

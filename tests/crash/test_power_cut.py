@@ -29,6 +29,8 @@ from tests.unit.journal.history import History, dump_state
 
 from .power_cut import VARIANTS, Disk, Recorder, Variant
 
+pytestmark = pytest.mark.merge
+
 SYNC = JournalOptions(
     durability="sync", validated_filesystem=True, writer="inline", rotation_target_bytes=2048, reserve_bytes=0
 )
@@ -298,7 +300,7 @@ def scenario_cancel_compaction(path: str, history: History, record: Callable[[Jo
     ],
     ids=lambda value: errno.errorcode.get(value, "") if isinstance(value, int) else value.__name__,
 )
-@pytest.mark.full
+@pytest.mark.release
 def test_failing_system_calls_lose_nothing(base: str, scenario: Any, code: int) -> None:
     """Confirmed writes survive an error at any failpoint, whether or not the error stops the journal."""
     path, _ = new_store(base, records=30)

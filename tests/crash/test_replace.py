@@ -38,6 +38,8 @@ from .power_cut import VARIANTS, Disk, Recorder
 from .replace_helpers import insert, now
 from .waiting import wait_until
 
+pytestmark = pytest.mark.merge
+
 OPTIONS = OwnerOptions(durability="write", segment_bytes=4096)
 REPLACE = ("salvage", "--replace")
 JOBS = 12
@@ -263,7 +265,6 @@ def check_recoverable(journal: JournalDirectory, original: dict[Path, bytes | No
     assert not list(journal.directory.glob("store.*.new"))
 
 
-@pytest.mark.slow
 def test_power_failure_at_any_step(journal: JournalDirectory, tmp_path: Path) -> None:
     damage(journal)
     original = contents(journal.store)
@@ -281,7 +282,7 @@ def test_power_failure_at_any_step(journal: JournalDirectory, tmp_path: Path) ->
             shutil.rmtree(rebuilt.directory)
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_failing_system_call_at_any_step(journal: JournalDirectory, tmp_path: Path) -> None:
     damage(journal)
     original = contents(journal.store)

@@ -25,7 +25,7 @@ from .owner_faults_helpers import NOBODY, NOW, OPTIONS, as_nobody, needs_root
 from .owners_helpers import add
 from .waiting import wait_until
 
-pytestmark = needs_root
+pytestmark = [needs_root, pytest.mark.merge]
 
 
 @pytest.fixture
@@ -48,7 +48,6 @@ def manage(*arguments: object) -> None:
     call_command("belay_journal", *map(str, arguments), "--durability", "write", "--format", "json")
 
 
-@pytest.mark.slow
 def test_owner_that_runs_as_root_serves_the_site_and_leaves_it_every_file(data: Path) -> None:
     journal = JournalDirectory(data / "var/belay")
     with journal.try_start_lock(), journal.importing():
@@ -109,7 +108,6 @@ def test_journal_that_root_already_has_stays_its_own(data: Path) -> None:
     assert {path.stat().st_uid for path in data.rglob("*")} == {0}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("setpriv"), reason="needs setpriv")
 @pytest.mark.parametrize("capability", ["chown", "dac_override", "fowner"])
 def test_root_without_a_capability_keeps_its_files(data: Path, capability: str) -> None:

@@ -18,6 +18,8 @@ from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
+pytestmark = pytest.mark.merge
+
 OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 

@@ -20,6 +20,8 @@ from .owners import managed_owners
 from .owners_helpers import add
 from .waiting import wait_until
 
+pytestmark = pytest.mark.merge
+
 SYNC, WRITE = WriteSettings(durability="sync"), WriteSettings(durability="write")
 STRICT = WriteSettings(durability="write", profile="strict")
 

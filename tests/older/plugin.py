@@ -1,4 +1,4 @@
-"""Adapt the existing tests to the older project. ``tests/conftest.py`` loads this plugin."""
+"""What every test in the older project starts and ends with. ``tests/conftest.py`` loads this plugin."""
 
 from __future__ import annotations
 
@@ -14,23 +14,17 @@ from django.utils import translation
 
 from django_belay.storage.base import NodeRow
 from tests.integration.manual_worker import storage
-from tests.older.exceptions import ENGLISH_SITE, WITH_INTEGER_KEY, WITH_TIME_ZONES, WITHOUT_WORKER
 from tests.older.pages import check_page
 
 #: How many of a test's last pages are opened again in German.
 MAX_REPEATED_PAGES = 3
+#: These tests need a storage without workers.
+WITHOUT_WORKER = ("test_export_and_import",)
 
 
 @pytest.fixture(autouse=True)
-def _adapt_project(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Apply the exceptions, and activate English, in which the tests assert text."""
-    test = request.node.nodeid
-    if test.startswith(WITH_INTEGER_KEY):
-        pytest.skip("Needs a user model with an integer key.")
-    if test.startswith(ENGLISH_SITE):
-        request.getfixturevalue("settings").LANGUAGE_CODE = "en"
-    if test.startswith(WITH_TIME_ZONES):
-        request.getfixturevalue("settings").USE_TZ = True
+def _activate_english() -> Iterator[None]:
+    """The tests assert English text."""
     with translation.override("en"):
         yield
 
@@ -46,7 +40,7 @@ def send_heartbeat() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Iterator[None]:
     """Run a test beside a worker's heartbeat, and then open its last pages again in the site's language."""
-    if pyfuncitem.get_closest_marker("django_db") and not pyfuncitem.nodeid.startswith(WITHOUT_WORKER):
+    if pyfuncitem.get_closest_marker("django_db") and pyfuncitem.name not in WITHOUT_WORKER:
         send_heartbeat()
     clients: dict[str, Client] = {}
     get = Client.get

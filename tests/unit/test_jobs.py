@@ -166,7 +166,7 @@ def test_package_imports_without_django() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_postgresql_project_does_not_import_the_journal() -> None:
     """Importing the journal backend would slow the start of every process and command."""
     import subprocess

@@ -15,7 +15,7 @@ import pytest
 
 import django_belay
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.merge
 
 PACKAGE = Path(django_belay.__file__).parent
 

@@ -167,12 +167,12 @@ def sources() -> dict[str, str]:
     }
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_only_compat_modules_use_internals(sources: dict[str, str]) -> None:
     assert find_violations(sources) == []
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_only_the_listed_modules_inspect_code_frames_or_the_collector(sources: dict[str, str]) -> None:
     found = {file for file, source in sources.items() if introspects(source)}
     new, stale = sorted(found - INTROSPECTING_MODULES), sorted(INTROSPECTING_MODULES - found)

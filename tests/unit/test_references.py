@@ -5,8 +5,9 @@ import re
 import tomllib
 from functools import cache
 
+from tests.conformance import read_conformance
+from tests.mutations.protections import PROTECTIONS
 from tests.prerequisites import ROOT
-from tests.selection import read_conformance
 
 
 def exists(test_id):
@@ -21,6 +22,13 @@ def test_every_failure_mode_names_existing_tests():
     assert [test_id for group in tests for test_id in group if not exists(test_id)] == []
 
 
+def test_every_mutation_applies_and_names_an_existing_test():
+    for protection in PROTECTIONS:
+        source = (ROOT / "django_belay" / protection.file).read_text(encoding="utf-8")
+        assert source.count(protection.text) == 1, protection.name
+        assert exists(protection.test.partition("[")[0]), protection.name
+
+
 @cache
 def enabled_tests(path):
     """Return the names of a file's test functions, except those with a marker that keeps CI from checking them."""
@@ -31,8 +39,7 @@ def enabled_tests(path):
         for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body
         if isinstance(node, ast.FunctionDef)
         and not any(
-            re.match(r"pytest\.mark\.(full|skip|stress|xfail)", ast.unparse(mark))
-            for mark in node.decorator_list
+            re.match(r"pytest\.mark\.(release|skip|xfail)", ast.unparse(mark)) for mark in node.decorator_list
         )
     }
 

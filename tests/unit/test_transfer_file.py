@@ -25,7 +25,7 @@ def export_lines(*values: str) -> list[bytes]:
 
 @pytest.mark.parametrize("has_footer", [False, True])
 @pytest.mark.parametrize("filler", [b"\0", b"x", b" "])
-@pytest.mark.slow
+@pytest.mark.merge
 def test_endless_line_is_rejected_in_bounded_memory(tmp_path: Path, filler: bytes, has_footer: bool) -> None:
     header, footer = export_lines()
     path = tmp_path / "export"

@@ -49,7 +49,7 @@ def list_cells(seed):
 def list_seeds():
     if wanted := os.environ.get("BELAY_VALUE_SEEDS"):
         return range(*map(int, wanted.split(":")))
-    return ["sample", pytest.param(1, marks=pytest.mark.full)]
+    return ["sample", pytest.param(1, marks=pytest.mark.release)]
 
 
 def get_key_text(key):

@@ -270,7 +270,7 @@ def test_shutdown_cancels_task_and_releases_job(make_child: MakeChild) -> None:
     assert eventually(lambda: raised) == [asyncio.CancelledError]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @mock.patch.object(process, "BLOCKED_WARNING_S", 0.2)
 @mock.patch.object(process, "STATUS_S", 0.05)
 def test_blocked_event_loop_is_reported(make_child: MakeChild, caplog: pytest.LogCaptureFixture) -> None:
@@ -304,7 +304,7 @@ def blocks(go: threading.Event) -> None:
     assert go.wait(DEADLINE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @mock.patch.object(executor, "BLOCKED_S", 0.1)
 @mock.patch.object(process, "CLEANUP_S", 0.1)
 def test_other_jobs_on_blocked_event_loop_are_released(make_child: MakeChild) -> None:

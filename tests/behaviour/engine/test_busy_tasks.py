@@ -16,6 +16,8 @@ from django_belay import current_async_context, current_context, step
 from django_belay._compat import references
 from django_belay.engine.durable.concurrency import activity
 
+pytestmark = pytest.mark.merge
+
 anyio = pytest.importorskip("anyio")
 shared = {}
 
@@ -176,7 +178,6 @@ def test_tasks_that_wait_for_each_other_park_unreported(driver, name, style):
     assert (row.errors, row.await_name) == ([], "go")
 
 
-@pytest.mark.slow
 def test_garbage_does_not_make_a_local_event_seem_shared(driver, monkeypatch):
     monkeypatch.setattr(references, "_COLLECTION_SHARE", 1)
     monkeypatch.setattr(activity, "GRACE_S", 3600)
@@ -207,7 +208,6 @@ def test_abandoning_a_task_is_a_divergence(driver):
     assert "'fetch[2]'" in row.errors[0]["error"]
 
 
-@pytest.mark.slow
 def test_copy_of_a_context_does_not_make_a_local_event_seem_shared(driver, monkeypatch):
     """A pooled connection or a cancelled timer keeps the context of the task that created it."""
     monkeypatch.setattr(references, "_COLLECTION_SHARE", 1)

@@ -30,12 +30,12 @@ from django_belay.records.reserved import DIVERGED_SCOPE
 from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
-pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+pytestmark = [pytest.mark.usefixtures("simulated_backoffs"), pytest.mark.merge]
 
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (
     22,
-    *(pytest.param(seed, marks=pytest.mark.full) for seed in (0, 2, 6, 29)),
+    *(pytest.param(seed, marks=pytest.mark.release) for seed in (0, 2, 6, 29)),
 )
 LEAVES = [
     "work",
@@ -388,15 +388,14 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     return storage.remaining <= 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize(
     ("backend", "interruption"),
     [
-        pytest.param("postgres", "crash", marks=pytest.mark.full),
+        pytest.param("postgres", "crash", marks=pytest.mark.release),
         ("journal", "crash"),
-        pytest.param("journal", "cancel", marks=pytest.mark.full),
-        pytest.param("journal", "crash and cancel", marks=pytest.mark.full),
+        pytest.param("journal", "cancel", marks=pytest.mark.release),
+        pytest.param("journal", "crash and cancel", marks=pytest.mark.release),
     ],
 )
 @pytest.mark.parametrize("seed", SEEDS)

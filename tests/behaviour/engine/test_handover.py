@@ -90,8 +90,8 @@ def make_worker(make_child):
     "options",
     [
         {"concurrency": 3},
-        pytest.param({"queues": {"default": QueueOptions(limit=3)}}, marks=pytest.mark.slow),
-        pytest.param({"queues": {"default": QueueOptions(limit=3, min_limit=1)}}, marks=pytest.mark.slow),
+        pytest.param({"queues": {"default": QueueOptions(limit=3)}}, marks=pytest.mark.merge),
+        pytest.param({"queues": {"default": QueueOptions(limit=3, min_limit=1)}}, marks=pytest.mark.merge),
     ],
 )
 def test_replacements_use_only_the_slots_that_earlier_processes_leave(make_worker, options):
@@ -105,7 +105,7 @@ def test_replacements_use_only_the_slots_that_earlier_processes_leave(make_worke
     worker.run(added=0, started=4)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_only_the_successor_of_a_terminated_process_inherits_its_slots(make_worker):
     worker = make_worker(concurrency=1, processes=2)
     worker.run(added=3, started=2)
@@ -115,7 +115,7 @@ def test_only_the_successor_of_a_terminated_process_inherits_its_slots(make_work
     assert (worker.pool.members[-1].status["running"], len(worker.started)) == (0, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_abandoned_job_frees_its_slot(make_worker):
     worker = make_worker(concurrency=1)
     worker.run(added=2, started=1)
@@ -125,7 +125,7 @@ def test_abandoned_job_frees_its_slot(make_worker):
     worker.run(added=0, started=2)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_jobs_on_a_blocked_event_loop_free_their_slots(make_worker, monkeypatch):
     worker = make_worker(concurrency=1, blocks_loop=True)
     worker.run(added=2, started=1)
@@ -135,7 +135,7 @@ def test_jobs_on_a_blocked_event_loop_free_their_slots(make_worker, monkeypatch)
     worker.run(added=0, started=2)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_unresponsive_process_keeps_only_the_slots_of_its_leases(make_worker, monkeypatch):
     worker = make_worker(concurrency=2)
     worker.run(added=1, started=1)

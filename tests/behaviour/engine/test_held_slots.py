@@ -19,6 +19,8 @@ from django_belay.exceptions import StepTimeout
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.merge
+
 RATES = {
     "crm": (Rate(allowed=1, period_s=100, strict=True),),
     "fast": (Rate(allowed=4, period_s=1, strict=True),),
@@ -314,7 +316,6 @@ def test_queue_has_a_slot_for_each_key_until_more_are_busy_at_once(clock):
     assert park("b")
 
 
-@pytest.mark.slow
 def test_short_wait_for_a_limit_needs_no_replay(make_child):
     runs, starts = [], []
 

@@ -20,6 +20,8 @@ from django_belay.registry import Chunk
 from tests.behaviour.operations import ack_job
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
+pytestmark = pytest.mark.merge
+
 STOP = Cancel(reason="enough", interrupt=True)
 seen: list[str] = []
 

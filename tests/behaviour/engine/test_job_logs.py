@@ -641,7 +641,7 @@ def test_filter_adds_the_job_id(journal_store, clock):
     assert ids == [row.id, None, 99]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
     monkeypatch.setattr(log_writer, "INTERVAL_S", 0.02)
     may_finish = threading.Event()
@@ -660,7 +660,7 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
     assert [read_texts(store, job_id) for job_id in ids] == [[f"started {n}", "finished"] for n in ids]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.parametrize("fault", ["locked", "fails_once", "fails", "hangs"])
 def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, connection, monkeypatch, fault):
     monkeypatch.setattr(log_writer, "CLOSE_S", 0.05 if fault == "hangs" else 60)

@@ -16,7 +16,7 @@ from tests.behaviour.engine.sweeper_helpers import close
 from tests.behaviour.supervised import DEADLINE_S, eventually
 from tests.behaviour.workbench import Workbench
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.merge]
 MINUTE = timedelta(minutes=1)
 
 

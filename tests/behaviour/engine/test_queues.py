@@ -122,7 +122,7 @@ def test_paused_process_claims_nothing(make_child: MakeChild) -> None:
     eventually(lambda: worker.state(job_id) == "succeeded")
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_long_backlog_does_not_starve_other_queues(make_child: MakeChild) -> None:
     finished: list[str] = []
 
@@ -215,7 +215,7 @@ def test_process_reports_status_during_long_poll_interval(
     assert worker.process.producer.planner.rounds <= 2
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_global_concurrency_holds_after_outage_longer_than_lease(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:

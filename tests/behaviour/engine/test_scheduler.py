@@ -643,7 +643,7 @@ def test_slots_stay_due_after_outage_during_tick(store: Storage, clock: SimClock
     assert [stored_slots(store, name) for name in "abc"] == [["12:01"]] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_uncommitted_unique_key_does_not_block_other_schedules(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:

@@ -83,7 +83,7 @@ def test_results_are_in_input_order(bench: Workbench) -> None:
     assert {c.unique_mode for c in children(bench, parent)} == {"always"}
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_ten_thousand_results_are_in_input_order(bench: Workbench, connection: Any) -> None:
     count = 10_000
     bench.define(lambda ctx: ctx.map_children("fan", "double", inputs(count)), "parent")

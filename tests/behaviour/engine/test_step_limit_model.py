@@ -15,22 +15,24 @@ from tests.behaviour.simulation.rules import RULES
 from tests.behaviour.simulation.site import Site
 from tests.behaviour.simulation.virtual_time import VirtualTime
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case]
+pytestmark = pytest.mark.merge
 
 #: Without a worker, seed 4 has no due rows. Seed 50 has standing work, and seed 104 an import in a single slot.
 #: In seed 125, gathers of slow calls give way to an urgent job. In seed 31, woken jobs could fill every slot.
 #: In seed 231, an urgent job is woken among jobs that have waited longer. In seed 87, jobs are woken ahead of one
 #: that is owed the next slot.
-QUICK_SEEDS, FULL_SEEDS = (4, 31, 50, 87, 104, 125, 231), 30
+MERGE_SEEDS, RELEASE_SEEDS = (4, 31, 50, 87, 104, 125, 231), 30
 
 
 def list_seeds():
     if wanted := os.environ.get("BELAY_LIMIT_SEEDS"):
         return range(*map(int, wanted.split(":")))
-    full = (
-        pytest.param(seed, marks=pytest.mark.full) for seed in range(FULL_SEEDS) if seed not in QUICK_SEEDS
+    others = (
+        pytest.param(seed, marks=pytest.mark.release)
+        for seed in range(RELEASE_SEEDS)
+        if seed not in MERGE_SEEDS
     )
-    return [*QUICK_SEEDS, *full]
+    return [*MERGE_SEEDS, *others]
 
 
 @pytest.mark.parametrize("seed", list_seeds())

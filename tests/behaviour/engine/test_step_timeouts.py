@@ -16,7 +16,7 @@ from django_belay.engine.run import active_run
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ConfigurationError, Fail, StepTimeout, Timeout
 
-pytestmark = pytest.mark.usefixtures("simulated_backoffs")
+pytestmark = [pytest.mark.usefixtures("simulated_backoffs"), pytest.mark.merge]
 
 
 def hang():
@@ -173,7 +173,7 @@ def test_parked_time_does_not_count(driver, is_async):
     assert (driver.deploy(job if is_async else lambda: pause()).finish(), driver.row.errors) == ("rested", [])
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("is_async", [False, True])
 def test_wait_beside_a_running_task_does_not_count(driver, is_async):
     @step(timeout=2)

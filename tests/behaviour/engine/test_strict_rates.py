@@ -118,7 +118,7 @@ def align(clock, period_s, offset_s):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 12))]
+    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 12))]
 )
 def test_no_interval_exceeds_a_strict_limit(backend, clock, seed):
     """Workers with skewed clocks claim in bursts from two queues, start jobs late, report usage and prune."""
@@ -163,7 +163,7 @@ def test_no_interval_exceeds_a_strict_limit(backend, clock, seed):
     assert allowed / 2 < max(get_peak(starts, period_s) for starts in usage.values()) <= allowed
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.parametrize(
     ("allowed", "period_s", "per_key"), [(1, 1, False), (20, 1, False), (3, 10, True), (2, 30, False)]
 )

@@ -301,7 +301,7 @@ def test_leases_can_be_renewed_after_outage(
     assert [storage.get_job(job_id).state for job_id in (alive, dead)] == ["running", "ready"]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.postgres
 def test_worker_started_during_outage_delays_reclaiming(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock, monkeypatch: pytest.MonkeyPatch

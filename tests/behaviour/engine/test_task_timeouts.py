@@ -11,6 +11,8 @@ from asgiref.sync import async_to_sync
 
 from django_belay import current_async_context, step
 
+pytestmark = pytest.mark.merge
+
 anyio = pytest.importorskip("anyio")
 
 

@@ -31,6 +31,8 @@ from django_belay.records.reserved import IN_PLACE, SIGNAL_POKE
 from django_belay.storage.base import NewStep
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
+pytestmark = pytest.mark.merge
+
 LONG_S = 10 * DEADLINE_S
 NO_POLLS = {"busy_poll_s": LONG_S, "idle_poll_s": LONG_S}
 
@@ -309,7 +311,6 @@ def test_run_with_the_shortest_history_gives_way():
     assert [result.done() for result in results] == [False, True, False]
 
 
-@pytest.mark.slow
 def test_waiting_does_not_count_toward_the_timeout(start):
     job = start(waits, {"timeout": 2})
     eventually(lambda: any(message["t"] == "extend" for message in job.worker.messages))

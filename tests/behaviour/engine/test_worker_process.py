@@ -21,6 +21,8 @@ from django_belay.exceptions import LeaseLost, Unavailable
 from django_belay.storage.base import AckGroupError, Storage
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, eventually
 
+pytestmark = pytest.mark.merge
+
 
 @pytest.fixture(autouse=True)
 def short_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,7 +81,7 @@ def file_size(store: JournalStore) -> int:
     return sum(path.stat().st_size for path in links)
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_memory_does_not_grow_with_finished_jobs(
     journal_store: JournalStore, clock: SimClock, own_journal: Callable[[], JournalStore]
 ) -> None:

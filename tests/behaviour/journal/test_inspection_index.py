@@ -409,7 +409,6 @@ def test_invalid_index_is_rebuilt(
         assert index_rows(path) == store_rows(store)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_corrupt_page_is_detected(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, seed: int

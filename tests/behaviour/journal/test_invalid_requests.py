@@ -118,7 +118,6 @@ VIOLATIONS: dict[str, tuple[bytes, bool, str]] = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("case", VIOLATIONS)
 def test_protocol_violation_is_rejected_with_a_reason(
     serving: ServerThread, good_client: RemoteStore, clock: SimClock, case: str

@@ -25,8 +25,6 @@ from django_belay.testing.clock import SimClock
 from tests.behaviour.journal.read_budgets_helpers import AT, NOW, OPTIONS, WIDE, write_foreign_store
 from tests.behaviour.operations import ack_job, add, claim, make_awaiting
 
-pytestmark = pytest.mark.slow
-
 LIMIT = 110_045  # Enough for the records that hold WIDE, but not for a snapshot.
 
 
@@ -48,7 +46,7 @@ def connect(owner: Owner) -> closing[RemoteStore]:
     return closing(RemoteStore(Connector(owner.journal_dir, start=None), write_settings=settings))
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("value", "option"),
     [(WIDE, {"max_value_nodes": 120_000}), (nest(236), {"max_value_depth": 240})],

@@ -22,8 +22,6 @@ def test_fixtures_match_their_checksums() -> None:
     assert {name.split(".")[0] for name in golden.digests()} >= golden.HISTORIES.keys()
 
 
-@pytest.mark.every_case
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in golden.FOLDER.glob("*.zip")))
 def test_recorded_store_opens_to_the_recorded_state(name: str, tmp_path: Path) -> None:
     with zipfile.ZipFile(golden.FOLDER / f"{name}.zip") as archive:
@@ -38,8 +36,7 @@ def test_recorded_store_opens_to_the_recorded_state(name: str, tmp_path: Path) -
         store.close()
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.release
 def test_recorded_stores_cover_the_record_types(tmp_path: Path) -> None:
     pairs = {}
     for name in golden.HISTORIES:
@@ -53,7 +50,6 @@ def test_recorded_stores_cover_the_record_types(tmp_path: Path) -> None:
     assert (131, 1) in pairs["frames"]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", golden.HISTORIES)
 def test_rerunning_a_history_produces_the_recorded_state(name: str, tmp_path: Path) -> None:
     """A failure means that an operation behaves differently than when the fixture was recorded."""

@@ -79,7 +79,6 @@ def get_outcomes(store: Storage) -> dict[int, tuple[str, bytes | None]]:
     return {job.id: (job.state, job.result) for job in store.list_jobs(JobFilter(), limit=999)}
 
 
-@pytest.mark.slow
 def test_jobs_run_and_schedules_are_preserved(
     path: Path, clock: SimClock, monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:

@@ -26,8 +26,6 @@ from tests.behaviour.postgres.claim_plan_helpers import (
 from tests.behaviour.postgres.snapshot_plans_helpers import EARLIER, NEW, PARTITION, make_params
 from tests.behaviour.postgres.sweep_plans_helpers import JOBS, SIGNALS
 
-pytestmark = pytest.mark.slow
-
 TABLES = ("belay_jobs", "belay_signals", "belay_steps", "belay_events")
 #: The statements that read a part of the backfill, and why.
 READS_BACKFILL = {
@@ -77,7 +75,6 @@ def reads_backfill(node: dict[str, Any]) -> bool:
     return rows > MAX_ROWS or (node["Node Type"] == "Seq Scan" and node["Relation Name"] in TABLES)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     "name", [name for name in list_planned_statements() if any(table in statement(name) for table in TABLES)]
 )

@@ -86,8 +86,9 @@ def expect(connection, take, limits, finished, now):
     return [pk for pk, _ in due[:take]]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.full) if n % 7 else n for n in range(42)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=pytest.mark.release) if n % 7 else n for n in range(42)]
+)
 def test_claims_follow_the_rules_of_the_contract(request, worker, connection, clock, monkeypatch, seed):
     """Without late commits, neither a bookmark nor the index changes which jobs are claimed."""
     rng = random.Random(seed)
@@ -159,16 +160,15 @@ def test_long_search_returns_its_jobs_before_their_leases_expire(worker, monkeyp
     assert ids(worker.claim(3, PER_TENANT)) == rows[-1:]
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_backlog_of_full_partition_is_not_read(worker, stale_statistics, key_index, clock):
     worker.add("a" * 10_000 + "b")
     clock.advance(timedelta(seconds=1))
     assert worker.count_reads(lambda: worker.claim(5, PER_TENANT)) < 1_000
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("has_index", [True, False])
-@pytest.mark.full
 def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
     request, worker, stale_statistics, clock, monkeypatch, has_index
 ):
@@ -189,7 +189,6 @@ def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
     assert ids(first + second) == [*noisy[:2], *others[:3], *noisy[2:4], *others[3:6]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limits", [None, Limits(rate=Rate(allowed=10**6, period_s=60))])
 def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
     worker, stale_statistics, old_transaction, connection, clock, monkeypatch, limits
@@ -274,9 +273,8 @@ def test_key_longer_than_index_entry_limit(worker, key_index):
     assert ids(worker.claim(9, PER_TENANT)) == rows
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("tenants", [1, 300])
-@pytest.mark.full
 def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
     worker, key_index, stale_statistics, clock, monkeypatch, tenants
 ):

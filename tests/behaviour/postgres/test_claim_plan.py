@@ -31,7 +31,7 @@ connection = claim_plan_helpers.connection
 database_params = claim_plan_helpers.database_params
 session = claim_plan_helpers.session
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 BACKLOG = 30_000
 SLICED_CLAIMS = ("claim_limited_sliced", "claim_partitioned_sliced", "claim_fair_sliced")
@@ -71,12 +71,10 @@ def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert root["Shared Hit Blocks"] + root["Shared Read Blocks"] < 150
 
 
-@pytest.mark.full
 def test_list_used_queues_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert_reads_few_rows(explain(backlog, "list_used_queues", {}))
 
 
-@pytest.mark.full
 def test_queue_kinds_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert_reads_few_rows(explain(backlog, "queue_kinds", {}))
 
@@ -156,7 +154,6 @@ def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -
         assert_reads_few_rows(plan, get_plan.__name__)
 
 
-@pytest.mark.full
 def test_claim_does_not_scan_table_that_was_analyzed_while_empty(connection: psycopg.Connection[Any]) -> None:
     connection.execute("VACUUM ANALYZE belay_jobs")
     connection.execute(
@@ -307,7 +304,6 @@ PRUNE_PARAMS = {
 }
 
 
-@pytest.mark.full
 def test_pruning_does_not_read_retained_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, finished_at) "
@@ -331,7 +327,6 @@ def test_paginated_statements_are_not_prepared(
     assert _count_plans(session, name, params) == []
 
 
-@pytest.mark.full
 def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[Any]) -> None:
     """The index of running jobs looks small to the planner, but holds every job run since the last vacuum."""
     connection.execute(
@@ -358,7 +353,6 @@ def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[A
                 )
 
 
-@pytest.mark.full
 def test_settlement_reads_only_affected_members(connection: psycopg.Connection[Any]) -> None:
     """The workflow consists of chains of ten members, plus a member that depends on all the others."""
     connection.execute(
@@ -396,7 +390,6 @@ SWEEP_CURSORS = {
 }
 
 
-@pytest.mark.full
 def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, ready_at, finished_at, workflow_id) "
@@ -455,7 +448,6 @@ def test_sliced_claim_reads_only_its_own_counters(
         assert_reads_few_rows(plan, name, get_plan.__name__)
 
 
-@pytest.mark.full
 def test_cleanup_scan_does_not_read_older_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, started_at, finished_at) "

@@ -7,7 +7,6 @@ from importlib.resources import files
 from pathlib import Path
 
 import psycopg
-import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
@@ -29,7 +28,6 @@ def create_reordered_tables(connection: psycopg.Connection) -> None:
         connection.execute(f"{create} ({columns})".encode())
 
 
-@pytest.mark.slow
 def test_reordered_and_unknown_columns_change_no_result(
     postgres_server: PostgresServer, tmp_path: Path
 ) -> None:

@@ -25,10 +25,9 @@ def list_jobs(connection):
     return connection.execute("SELECT state, input ->> 'v' FROM belay_jobs ORDER BY id").fetchall()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("worker", ["worker", "application"], indirect=True)
 @pytest.mark.parametrize("is_analyzed", [False, True])
-@pytest.mark.full
 def test_merge_and_sweep_read_neither_earlier_runs_nor_other_jobs(worker, connection, is_analyzed):
     key = current_key(worker.store.get_job(call(worker, "a")).unique_key)
     for _ in range(200):  # The plans are made for an empty table, and each merge leaves a dead index entry.

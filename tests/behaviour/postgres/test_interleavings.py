@@ -72,7 +72,6 @@ def runner(
 
 
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
-@pytest.mark.slow
 def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeScenario) -> None:
     allowed = runner.run_serially(make)
     orders = 0

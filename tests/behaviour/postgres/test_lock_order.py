@@ -112,7 +112,6 @@ def mixed_outcome(job: Job) -> Outcome:
     return OUTCOMES[job.id % len(OUTCOMES)]
 
 
-@pytest.mark.slow
 def test_cancel_and_settlement_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
@@ -146,7 +145,6 @@ def test_cancel_and_settlement_do_not_deadlock(
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
 def test_groups_that_span_workflows_and_parents_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
@@ -186,7 +184,6 @@ def drain_queues(store: Storage, clock: SimClock) -> None:
             store.ack_group([make_ack(job) for job in jobs], now=clock.now())
 
 
-@pytest.mark.slow
 def test_renewal_and_acks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for _ in range(ROUNDS):
         jobs = add_running(store, clock, 80)
@@ -205,7 +202,6 @@ def test_renewal_and_acks_do_not_deadlock(race: Race, store: Storage, clock: Sim
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
 def test_tree_cancel_and_child_acks_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
@@ -229,7 +225,6 @@ def test_tree_cancel_and_child_acks_do_not_deadlock(
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
 def test_reclaim_and_late_acks_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
@@ -256,7 +251,6 @@ def test_reclaim_and_late_acks_do_not_deadlock(
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
 def test_signals_and_parks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for number in range(ROUNDS):
         jobs = add_running(store, clock, 40, workflow_id=f"w{number}", wf_name="a")
@@ -283,7 +277,6 @@ def test_signals_and_parks_do_not_deadlock(race: Race, store: Storage, clock: Si
         drain_queues(store, clock)
 
 
-@pytest.mark.slow
 def test_retry_settlement_and_cancel_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
@@ -312,7 +305,7 @@ def test_retry_settlement_and_cancel_do_not_deadlock(
         drain_queues(store, clock)
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_prune_erase_retry_and_steps_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
@@ -381,7 +374,6 @@ def test_deadlock_counter_detects_deadlock(
     assert claim_one(store, clock).id == first
 
 
-@pytest.mark.slow
 def test_deadlock_with_external_transaction_is_retried(
     make_postgres_store: Callable[..., PostgresStore],
     behaviour_params: dict[str, str],

@@ -51,7 +51,7 @@ def client(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
     return make_postgres_store(application_name="a client")
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_worker_survives_long_outage(make_child: MakeChild, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.engine.worker.producer.ExponentialBackoff.next_s", lambda _: 0.0005)
     worker = make_child(lambda: 1)
@@ -155,7 +155,6 @@ def _make_heartbeat(store: Storage, clock: SimClock) -> Iteration:
 
 @pytest.mark.usefixtures("skip_socket_check")
 @pytest.mark.parametrize("loop", [_make_renewer, _make_sweeper, _make_scheduler, _make_heartbeat])
-@pytest.mark.slow
 def test_supervisor_loops_raise_unavailable_and_reconnect(
     store: Storage,
     clock: SimClock,

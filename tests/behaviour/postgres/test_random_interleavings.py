@@ -30,7 +30,7 @@ from tests.behaviour.interleaving import DEADLOCK, Interleaver, Operation
 from tests.behaviour.operations import LEASE_TTL, ack_job, add, claim, make_ack, make_awaiting
 from tests.behaviour.workbench import Workbench
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_lock_timeouts")]
+pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
 
 INTERLEAVINGS = int(os.environ.get("BELAY_INTERLEAVINGS", "8"))
 

@@ -40,8 +40,6 @@ from tests.behaviour.postgres.snapshot_plans_helpers import (
     make_params,
 )
 
-pytestmark = pytest.mark.slow
-
 
 def because(reason: str, *names: str) -> dict[str, str]:
     return dict.fromkeys(names, reason)
@@ -203,7 +201,6 @@ def count_dead_rows(session: PoolSession, name: str, params: dict[str, Any]) -> 
     return int(after - before)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", [name for name in list_planned_statements() if name not in NOT_CHECKED])
 def test_statement_reads_few_dead_rows(session: PoolSession, name: str) -> None:
     new, old = (count_dead_rows(session, name, make_params(name, job_id)) for job_id in (NEW, OLD))

@@ -21,13 +21,11 @@ from tests.behaviour.postgres.claim_plan_helpers import (  # noqa: F401 - fixtur
 from tests.behaviour.postgres.sweep_plans_helpers import JOBS, SIGNALS
 from tests.behaviour.workbench import Workbench
 
-pytestmark = pytest.mark.slow
-
 #: Jobs of each kind.
 COUNT = 3_000
 
 
-@pytest.mark.parametrize("statistics", ["none", pytest.param("current", marks=pytest.mark.full)])
+@pytest.mark.parametrize("statistics", ["none", pytest.param("current", marks=pytest.mark.release)])
 def test_sweep_reads_a_fixed_number_of_rows(connection, session, monkeypatch, statistics):  # noqa: F811
     monkeypatch.setattr(sweeps, "PAGE_SIZE", 20)
     monkeypatch.setattr(sweeps, "MAX_CHANGES", 20)

@@ -213,7 +213,7 @@ def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault
     assert is_repaired()
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["succeeded", *FAULTS, "failed"])
 def test_rotation_repairs_a_change_that_committed_late(sweeper, faults, monkeypatch, fault):
     monkeypatch.setattr(sweeps, "MAX_CHANGES", 0)

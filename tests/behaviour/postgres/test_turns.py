@@ -18,8 +18,6 @@ from django_belay.storage.postgres.pipeline import PipelinedTransaction
 from tests.behaviour.postgres import bookmarks_helpers
 from tests.behaviour.postgres.bookmarks_helpers import PARTITION, QUEUE, Worker
 
-pytestmark = pytest.mark.slow
-
 worker, key_index = bookmarks_helpers.worker, bookmarks_helpers.key_index
 old_transaction = bookmarks_helpers.old_transaction
 FAIR = Limits(partition=PARTITION, fair=True)
@@ -106,7 +104,7 @@ def test_search_does_not_read_dead_entries(
     assert max(reads[1:]) < 1_300  # The scan from the start passes them once.
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(3))
 def test_floor_does_not_change_the_turns(key_index, behaviour_params, connection, clock, monkeypatch, seed):
     """Jobs appear at any position: late commits, retries, scheduled jobs and those without a ``ready_at``."""

@@ -515,7 +515,7 @@ def test_group_waits_for_shared_lock_only_once(
     assert len(store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))) == 20
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_locked_rows_share_one_lock_timeout(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:

@@ -14,6 +14,8 @@ from tests.behaviour.backends import ComparisonFactory, comparison_factory
 from tests.behaviour.histories import make_state_machine
 from tests.behaviour.storage.backend_equivalence_helpers import SETTINGS
 
+pytestmark = pytest.mark.merge
+
 
 @pytest.fixture
 def factory(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[ComparisonFactory]:
@@ -24,7 +26,6 @@ def factory(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[Compari
         yield factory
 
 
-@pytest.mark.slow
 def test_backends_produce_identical_results(factory: ComparisonFactory) -> None:
     run_state_machine_as_test(make_state_machine(factory.make, factory.close), settings=SETTINGS)  # type: ignore[no-untyped-call]
     assert factory.count >= SETTINGS.max_examples

@@ -76,7 +76,7 @@ def test_children_acked_as_group_wake_parent(store: Storage, clock: SimClock) ->
 
 
 @pytest.mark.usefixtures("long_lock_timeouts")
-@pytest.mark.slow
+@pytest.mark.merge
 def test_parent_parking_while_last_children_finish_is_woken(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:

@@ -112,7 +112,7 @@ def test_retry_reports_holder_of_unique_key(store: Storage, clock: SimClock) -> 
     assert get_states(store, [job.id]) == ["failed"]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_only_one_concurrent_retry_gets_unique_key(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:

@@ -139,7 +139,7 @@ def test_one_failure_among_many_dependencies_cancels_member(store: Storage, cloc
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.slow
+@pytest.mark.merge
 def test_acks_settle_random_workflow_completely(store: Storage, clock: SimClock, seed: int) -> None:
     """Compare with the sweeper, which reads the whole workflow instead of only the affected members."""
     rng = random.Random(seed)
@@ -227,7 +227,7 @@ def test_member_cancelled_by_dependency_signals_parent(store: Storage, clock: Si
 
 
 @pytest.mark.usefixtures("long_lock_timeouts")
-@pytest.mark.slow
+@pytest.mark.merge
 def test_concurrently_finishing_dependencies_release_member(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:

@@ -60,7 +60,6 @@ def let_leases_expire(clock, times=8):
         drain(with_scheduled=True)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     "error",
     [
@@ -152,7 +151,6 @@ def times_out(ctx):
     ctx.wait_signal("paid", timeout=1)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("max_attempts", [1, 3])
 @pytest.mark.parametrize(
     ("function", "options"),
@@ -308,7 +306,6 @@ def test_drain_raises_the_error_only_if_asked():
     assert handle.refresh().state == "paused"
 
 
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_on_the_last_attempt_freezes_the_job(clock):
     handle = run(crashes)
     let_leases_expire(clock)
@@ -320,7 +317,6 @@ def test_crash_on_the_last_attempt_freezes_the_job(clock):
     assert (repair(handle), done) == ("succeeded", ["charge"])
 
 
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_of_a_job_with_nothing_to_undo_fails_it(clock):
     def function(ctx):
         raise LeaseLost
@@ -331,7 +327,6 @@ def test_crash_of_a_job_with_nothing_to_undo_fails_it(clock):
 
 
 @pytest.mark.parametrize(("option", "state"), [(True, "paused"), (False, "failed")])
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_sweeper_that_does_not_know_the_kind_follows_the_jobs_option(clock, option, state):
     handle = run(crashes, max_attempts=1, freeze_on_error=option)
     del registry._by_kind["programs.main"]

@@ -38,7 +38,6 @@ def assert_applies(action: type[Action], call: Callable[[int], object]) -> None:
     assert [(type(call.args[1]), list(call.args[2])) for call in run.call_args_list] == [(action, [job_id])]
 
 
-@pytest.mark.every_case
 def test_client_has_a_function(action: type[Action]) -> None:
     assert action.name in client.__all__
     assert_applies(action, lambda pk: getattr(client, action.name)(pk, **ARGUMENTS.get(action.name, {})))

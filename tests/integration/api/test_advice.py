@@ -67,10 +67,9 @@ def list_cases():
         for after in range(len(expected)):
             for extent in ("partial", "total"):
                 is_usual = (after, extent) == (1, "partial")
-                yield pytest.param(name, after, extent, marks=() if is_usual else pytest.mark.full)
+                yield pytest.param(name, after, extent, marks=() if is_usual else pytest.mark.release)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("name", "after", "extent"), list(list_cases()))
 def test_first_advice_is_true(name, after, extent, monkeypatch):
     function, expected = PROGRAMS[name]

@@ -148,7 +148,6 @@ def test_async_variants() -> None:
     async_to_sync(main)()
 
 
-@pytest.mark.slow
 @committed
 def test_concurrent_acks_release_completion_job_once() -> None:
     for _ in range(10):
@@ -173,7 +172,7 @@ def test_concurrent_acks_release_completion_job_once() -> None:
         handle.cancel(on_complete=True)
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.postgres
 @pytest.mark.parametrize("outcome", [Succeeded(), FAILED], ids=["succeeded", "failed"])
 def test_ack_in_large_batch_does_not_read_all_members(outcome: Any) -> None:

@@ -351,7 +351,7 @@ def test_mismatch_names_the_step_that_inserted_the_instance(old_records):
     assert "Step 'use#1' saved a new model instance" in last_error(handle)
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_interruptions_find_a_changed_data_frame():
     import pandas as pd
 

@@ -95,7 +95,6 @@ def children():
     return sorted(client.list_jobs(kind="programs.child"), key=lambda one: one.id)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("parent", PARENTS)
 def test_unfreeze_retries_the_child_that_failed_by_accident(parent):
     handle = run(parent(define()))
@@ -180,7 +179,6 @@ def test_child_whose_work_was_undone_is_not_retried(caplog):
     assert "could not retry its child job" in caplog.text
 
 
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_child_that_lost_its_worker_is_retried(clock):
     def crashes():
         if down:

@@ -21,7 +21,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, reported, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 STAYS, UNFINISHED, DELETED = "stays", "had finished", "had been deleted"
 

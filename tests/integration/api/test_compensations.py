@@ -56,7 +56,6 @@ ENDINGS = {
 }
 
 
-@pytest.mark.needs_owner
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_compensations_run_newest_first_and_without_a_replay(ending, clock):
     runs = []
@@ -343,7 +342,6 @@ def test_cleanup_that_a_guard_skips_is_frozen():
     assert [one.state for one in cleanup_jobs()] == ["paused"]
 
 
-@pytest.mark.needs_owner
 @pytest.mark.parametrize("error", [ConnectionError, LeaseLost])
 def test_cleanup_job_does_no_forward_work(error, clock):
     errors = [error]

@@ -26,7 +26,6 @@ from tests.integration.api.programs import (
 )
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 ids = itertools.count(1000)
 
 

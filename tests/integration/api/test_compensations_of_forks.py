@@ -23,7 +23,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import do, done, fail_once, finish, reported, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 def order(ctx):

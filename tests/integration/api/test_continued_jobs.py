@@ -178,7 +178,6 @@ def test_job_with_a_copy_of_a_links_meta_is_another_job():
 
 @with_and_without_key
 @pytest.mark.parametrize("link", [0, -1])
-@pytest.mark.needs_owner
 def test_tree_cancel_reaches_the_children_of_every_link_after_pruning(clock, unique, link):
     start(unique=unique, spawns=True)
     links = [pk for pk in list_ids() if client.get_row(pk).parent_id is None]
@@ -189,7 +188,6 @@ def test_tree_cancel_reaches_the_children_of_every_link_after_pruning(clock, uni
 
 
 @with_and_without_key
-@pytest.mark.needs_owner
 def test_first_link_is_kept_as_long_as_the_last(clock, unique):
     handle = start(unique=unique)
     first, _, last = list_ids()
@@ -203,7 +201,6 @@ def test_first_link_is_kept_as_long_as_the_last(clock, unique):
     assert list_ids() == [successor.id]
 
 
-@pytest.mark.needs_owner
 def test_links_of_a_pruned_job_can_only_be_erased(clock):
     handle = start()
     handle.cancel()
@@ -228,7 +225,6 @@ def test_first_id_works_after_an_earlier_version_pruned_its_row(clock):
 
 
 @pytest.mark.parametrize("count", [1, FEW_CHILDREN + 1])
-@pytest.mark.needs_owner
 def test_parent_gets_one_outcome_per_child(clock, count):
     def parent(ctx):
         ctx.spawn("other", turns, {"turn": 2})
@@ -286,7 +282,6 @@ def test_child_that_continues_spends_the_shared_budget():
     assert (handle.result(timeout=0), handle.refresh().job.spent_usd_micros) == (7, 3_000_000)
 
 
-@pytest.mark.needs_owner
 def test_tree_cancel_reaches_a_child_that_has_continued_and_its_children(clock):
     handle = start(define(lambda ctx: ctx.call(turns, spawns=True)))
     prune(clock)

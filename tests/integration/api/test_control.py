@@ -23,7 +23,7 @@ from tests.app import jobs
 from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import park, run, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 committed = pytest.mark.django_db(transaction=True)
 
 

@@ -1,6 +1,5 @@
 """Debounced jobs, on a simulated clock."""
 
-import os
 from datetime import timedelta
 from io import StringIO
 from unittest import mock
@@ -155,7 +154,6 @@ def test_next_run_keeps_its_quiet_time(reindex, clock, seen):
 
 
 @pytest.mark.parametrize("text", ["flaky", "fail", "continue"])
-@pytest.mark.needs_owner
 def test_ack_releases_the_next_run_without_the_sweeper(reindex, clock, seen, text):
     reindex.using(debounce=0, max_attempts=1).enqueue(1, text)
     storage = type(storage_for_client().storage)
@@ -329,7 +327,7 @@ def test_sweeper_merges_calls_that_were_not_merged_after_their_commit(reindex, c
     assert (seen, states()) == ([(1, "c")], ["succeeded"])
 
 
-@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="journal only")
+@pytest.mark.journal
 def test_sweeper_merges_calls_that_an_older_journal_owner_stored(reindex, seen):
     reindex.enqueue(1, "a")
     with mock.patch("django_belay.storage.journal.store.insert.is_next", return_value=False):

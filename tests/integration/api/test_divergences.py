@@ -323,7 +323,6 @@ def test_deployment_does_not_change_the_identity_of_a_call(change):
         assert (finish(handle), done) == ("succeeded", ["enqueue", "call", "spawn"] * 2)
 
 
-@pytest.mark.needs_owner
 @pytest.mark.parametrize("change", DEPLOYMENTS)
 @override_belay(ENCRYPTION_KEYS=[b"k" * 32])
 def test_unrecorded_enqueue_is_found_after_a_deployment(change, clock):

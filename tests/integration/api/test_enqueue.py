@@ -40,6 +40,8 @@ from tests.app import jobs
 from tests.behaviour.operations import claim_unlimited
 from tests.integration.lookups import count, is_close_to, rows
 
+pytestmark = pytest.mark.quick
+
 committed = pytest.mark.django_db(transaction=True)
 uncommitted = pytest.mark.django_db
 

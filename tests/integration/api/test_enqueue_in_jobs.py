@@ -21,7 +21,6 @@ from django_belay.workflows import Workflow
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
 
-slow = pytest.mark.slow
 kinds = (f"enqueues.job{n}" for n in itertools.count())
 
 
@@ -100,9 +99,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize(
-    "place", [pytest.param("first", marks=slow), "after a step", pytest.param("in a step", marks=slow)]
-)
+@pytest.mark.parametrize("place", ["first", "after a step", "in a step"])
 @pytest.mark.parametrize("way", WAYS)
 def test_resumed_job_gets_the_same_handles(way, place):
     enqueue, count = WAYS[way]
@@ -336,7 +333,6 @@ def test_async_polling_job_enqueues_in_every_run():
     assert sent() == [1, 1, 1]
 
 
-@pytest.mark.needs_owner
 def test_worker_lost_before_the_record_does_not_repeat_the_enqueue(clock):
     seen, announced = [], []
 

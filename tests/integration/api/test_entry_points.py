@@ -30,7 +30,7 @@ from tests.prerequisites import ROOT
 
 pytestmark = pytest.mark.usefixtures("restore_registry")
 
-#: Without ``--full``, one in this many of a way's options is played, in one transaction.
+#: For a merge, one in this many of a way's options is played, in one transaction.
 SAMPLE = 7
 
 
@@ -44,14 +44,11 @@ def list_cases():
     cases = []
     for number, (name, way) in enumerate(WAYS.items()):
         ending = way.transactions[number % 2 % len(way.transactions)]  # A rollback would hide the options.
-        needs = [pytest.mark.needs_owner] if "crash" in name else []  # Only an owner reclaims leases.
         sample = list_cells(way)[number % SAMPLE :: SAMPLE]
-        cases.append(
-            pytest.param(name, ending, sample, id=f"{name}-sample", marks=[pytest.mark.django_db, *needs])
-        )
+        cases.append(pytest.param(name, ending, sample, id=f"{name}-sample", marks=pytest.mark.django_db))
         for ending, in_test in product(way.transactions, (True, False)):
             label = f"{name}-{ending}{'-TestCase' if in_test else ''}"
-            marks = [pytest.mark.django_db(transaction=not in_test), pytest.mark.full, *needs]
+            marks = [pytest.mark.django_db(transaction=not in_test), pytest.mark.release]
             cases.append(pytest.param(name, ending, list_cells(way), id=label, marks=marks))
     return cases
 
@@ -87,7 +84,6 @@ def clear():
         handle.cancel()
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("name", "ending", "cells"), list_cases())
 def test_option_is_honoured_or_refused(name, ending, cells, clock):
     way, wrong, definitions = WAYS[name], [], dict(registry._by_kind)
@@ -141,7 +137,6 @@ def list_creators():
 
 
 @pytest.mark.django_db
-@pytest.mark.needs_owner
 def test_table_reaches_every_function_that_creates_jobs(clock):
     creators, reached = list_creators(), set()
 

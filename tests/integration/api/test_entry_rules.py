@@ -20,7 +20,7 @@ from django_belay.storage.base import NewStep
 from django_belay.testing import Crons, drain, override_belay, simulated_time
 from tests.integration.manual_worker import storage
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry"), pytest.mark.every_case]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
 
 kinds = (f"rules.job{n}" for n in itertools.count())
 ELEVEN = datetime(2031, 5, 6, 11, tzinfo=UTC)

@@ -15,7 +15,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import do, do_in_retry, done, finish, last_error, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 logger = logging.getLogger("shop.jobs")
 
 

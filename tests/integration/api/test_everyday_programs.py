@@ -35,7 +35,6 @@ def test_program_survives_an_error_at_each_request(name, clock):
         check(name, clock)
 
 
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_survives_a_crash_at_its_last_request(name, clock):
     service.reset(LeaseLost, len(PROGRAMS[name][1]))  # The attempt ends without an ack.

@@ -262,7 +262,6 @@ def test_concurrent_tasks_after_the_fork_point_may_change():
     assert result(fork) == ["1o", "3f"]
 
 
-@pytest.mark.needs_owner
 def test_kept_children_outlive_the_original(clock):
     child = job(kind=next(kinds), max_attempts=1)(lambda n: 6 // n)
 

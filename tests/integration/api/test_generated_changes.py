@@ -23,6 +23,8 @@ from django_belay.testing import _drain, drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "80")))
@@ -191,14 +193,12 @@ def run(seed, is_deterministic):
     return Counter(done) == Counter(plain.work), handle.refresh().state != "succeeded" or is_reported
 
 
-@pytest.mark.needs_owner
 def test_different_outcome_is_always_reported():
     outcomes = {seed: run(seed, is_deterministic=False) for seed in SEEDS}
     assert [seed for seed, outcome in outcomes.items() if outcome == (False, False)] == []
     assert {(True, False), (False, True)} <= set(outcomes.values())
 
 
-@pytest.mark.needs_owner
 def test_deterministic_program_is_never_reported():
     assert [
         seed for seed in SEEDS[: len(SEEDS) // 4] if run(seed, is_deterministic=True) != (True, False)

@@ -33,7 +33,7 @@ from django_belay.testing import drain, override_belay
 from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 
 
 def was_applied(result: Any) -> bool:

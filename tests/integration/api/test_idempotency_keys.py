@@ -18,7 +18,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, done, expire_leases, last_error, reported
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 #: The order and the key of each request, and the numbers of the requests during which the worker dies.
 requests, unanswered = [], set()
@@ -202,7 +201,6 @@ def test_guard_is_true_after_a_task_that_has_abandoned_a_call():
 
 @pytest.mark.parametrize("field", ["attempt", "name", "idempotency_key"])
 @pytest.mark.parametrize("state", ["usable", "failed", pytest.param("read-only", marks=pytest.mark.postgres)])
-@pytest.mark.every_case
 def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state, field):
     @step(max_attempts=1)  # The record of a retry would also make the guard false.
     def upload():

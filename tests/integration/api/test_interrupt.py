@@ -13,7 +13,7 @@ from django_belay.storage.journal.rpc.codec import build_codec
 from tests.app import jobs
 from tests.integration.manual_worker import claim, storage
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.needs_owner]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def requested():

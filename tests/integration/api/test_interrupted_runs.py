@@ -11,7 +11,7 @@ from django_belay.exceptions import LeaseLost, Shutdown
 from django_belay.storage.base import JobFilter, NewStep
 from django_belay.testing import drain, simulated_time
 
-pytestmark = [pytest.mark.django_db, pytest.mark.needs_owner, pytest.mark.usefixtures("restore_registry")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
 
 kinds = (f"interrupted.job{n}" for n in itertools.count())
 reasons = pytest.mark.parametrize("reason", [LeaseLost, Shutdown])

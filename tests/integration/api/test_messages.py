@@ -218,7 +218,6 @@ def test_retry_gets_the_same_and_the_unread_messages():
     assert (result(handle), receipt.reply()) == ([1, 2], None)
 
 
-@pytest.mark.needs_owner
 def test_lost_response_takes_one_message(monkeypatch):
     handle = define(collect).enqueue(count=2)
     handle.send(1)
@@ -314,7 +313,6 @@ def test_concurrent_tasks_get_different_messages(resume):
     assert result(handle) == [0, 1, 2]
 
 
-@pytest.mark.needs_owner
 def test_job_sends_once_however_often_it_resumes(clock):
     @step
     def send_twice(to: int) -> None:

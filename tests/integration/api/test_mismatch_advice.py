@@ -13,7 +13,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, finish, later, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @step

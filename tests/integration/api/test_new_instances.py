@@ -22,7 +22,7 @@ from tests.integration.api.programs import deploy, do, done, fail_once, finish, 
 from tests.project_kind import User
 
 clock = programs.clock
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 class ReversedField(models.TextField):
@@ -183,7 +183,7 @@ def handled_failure():
         handled_failure,
     ],
 )
-@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("interrupt", [False, True])
 def test_instance_is_the_same_in_every_run(create, interrupt):
     def read(one):
         assert not one.get_deferred_fields()

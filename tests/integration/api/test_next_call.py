@@ -28,7 +28,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, done, finish, later, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @step

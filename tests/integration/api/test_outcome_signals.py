@@ -95,7 +95,6 @@ def test_dependent_of_two_failures_in_one_ack_group_is_reported_once(finished):
     assert sorted(finished) == [("a", "failed", "failed"), ("b", "failed", "failed"), *cancelled("c")]
 
 
-@pytest.mark.needs_owner
 def test_reclaim_reports_the_stored_state(finished, belay_clock):
     enqueue_workflow(a="", b="a")
     retried, unwanted = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
@@ -108,7 +107,6 @@ def test_reclaim_reports_the_stored_state(finished, belay_clock):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.needs_owner
 def test_sweeper_command_reports_a_reclaim(finished):
     earlier = datetime.now(UTC) - timedelta(minutes=1)
     [job] = manual_worker.storage().insert_jobs([NewJob(kind="k", max_attempts=1)], now=earlier)

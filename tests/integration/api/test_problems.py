@@ -23,7 +23,7 @@ from django_belay.testing import simulated_time
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, run, storage
 
-pytestmark = [pytest.mark.django_db, pytest.mark.needs_owner]
+pytestmark = pytest.mark.django_db
 ECHO = "belay_testapp.echo"
 BOOM = {"error": "Jane Doe is insolvent"}
 

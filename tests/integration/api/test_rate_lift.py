@@ -12,7 +12,6 @@ from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy
 
-pytestmark = pytest.mark.needs_owner
 clock = programs.clock
 
 

@@ -32,6 +32,8 @@ from tests.integration.api.recorded_accidents import (
     waits_for_child,
 )
 
+pytestmark = pytest.mark.release
+
 clock, outage = programs.clock, accidents.outage
 
 
@@ -46,7 +48,6 @@ SHAPES = [
 ]  # fmt: skip
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_job_is_frozen_and_resumes_without_repeating_work(shape, is_child):
@@ -144,7 +145,6 @@ async def pays_in_group(ctx):
         await ado("after")
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("attempts", "when"), [(1, "before the key"), (3, "after the key")])
 @pytest.mark.parametrize("shape", [gathers_payments, pays_in_group])
 def test_one_unfreeze_finishes_concurrent_payments(shape, attempts, when):
@@ -260,7 +260,6 @@ UNSAFE = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize("name", UNSAFE)
 def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_child):

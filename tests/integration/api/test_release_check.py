@@ -485,7 +485,6 @@ def rolls_back(ctx, first="pack"):
         do_in_retry("ship")
 
 
-@pytest.mark.needs_owner
 @pytest.mark.django_db(transaction=True)
 def test_records_after_a_rolled_back_step_are_no_difference():
     handle = start(lambda ctx: rolls_back(ctx), backoff=[3600])
@@ -495,7 +494,6 @@ def test_records_after_a_rolled_back_step_are_no_difference():
     assert client.replay(handle.id).unread == ["pack"]
 
 
-@pytest.mark.needs_owner
 def test_fork_that_waits_for_its_original_is_no_difference():
     def function(ctx):
         do("charge")
@@ -545,7 +543,6 @@ def test_spawn_of_a_function_that_is_no_longer_a_job_is_a_difference():
     assert check()["mismatched"] == 1
 
 
-@pytest.mark.needs_owner
 @pytest.mark.django_db(transaction=True)
 def test_arguments_of_a_discarded_compensation_are_no_difference():
     @step

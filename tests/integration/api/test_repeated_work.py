@@ -42,7 +42,6 @@ from tests.integration.api.programs import (
 )
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 #: The first key of each payment, and the errors of the payments that get no answer.
 paid, unanswered = {}, {}

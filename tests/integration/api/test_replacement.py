@@ -35,7 +35,6 @@ from tests.integration.api.programs import (
 )
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @step

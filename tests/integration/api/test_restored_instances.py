@@ -30,7 +30,7 @@ from tests.integration.api.new_instances_helpers import read_history
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, freezes, reported, start
 
 clock = programs.clock
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 with isolate_apps("django.contrib.auth"):
 
@@ -202,13 +202,11 @@ def check_shipment(shipment, **options):
     assert (finish(start(main, **options)), set(done), reported()) == ("succeeded", {"reserved"}, "")
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("shipment", list(SHIPMENTS)[:3])
 def test_value_that_a_later_step_gave_is_not_newer_data(release, shipment):
     check_shipment(shipment)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("shipment", list(SHIPMENTS)[3:])
 def test_value_that_the_job_gave_in_another_way_is_not_newer_data(shipment):
     check_shipment(shipment)
@@ -321,7 +319,6 @@ def test_value_that_a_step_gave_to_another_of_its_instances_is_newer_data(releas
     assert ("primary key" in reported()) is (release != "current")
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("name", "first", "later"),
     [
@@ -411,7 +408,6 @@ UNREPEATABLE = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("shipment", UNREPEATABLE)
 def test_row_is_kept_and_reported_if_a_replay_cannot_be_right(shipment):
     handle = start(lambda ctx: (UNREPEATABLE[shipment](reserve(Stamped)), ctx.wait_signal("go"))[1])
@@ -464,7 +460,6 @@ def test_mismatch_after_a_kept_value_gets_advice():
     assert "primary key" in reported()
 
 
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_kept_value_is_reported_after_a_crash(clock):
     @step
     def ship(sale):
@@ -645,7 +640,7 @@ def test_tracked_change_is_acted_on_once(release, model):
 
 
 @pytest.mark.parametrize("model", [WithFieldTracker, WithLifecycle])
-@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("interrupt", [False, True])
 def test_tracked_change_that_the_job_made_and_an_atomic_step_saved(model, interrupt):
     def main(ctx):
         update(sale := model())

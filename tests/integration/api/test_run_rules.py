@@ -89,7 +89,6 @@ def list_rule_records(handle):
     return [one.name for one in storage().get_steps(handle.id) if one.name.startswith(RULES)]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("first", FIRST_CALLS)
 def test_later_runs_see_the_same(first):
     handle = look.enqueue(first, AMOUNTS)

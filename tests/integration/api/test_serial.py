@@ -332,7 +332,6 @@ def test_child_can_wait_for_the_key_of_a_finished_parent(post):
     assert states() == ["succeeded"] * 3
 
 
-@pytest.mark.needs_owner
 def test_failure_handler_of_a_lost_job_joins_its_tenants_line(post, clock):
     @job(kind="serial.handler", serial="account-1")
     def handler(): ...

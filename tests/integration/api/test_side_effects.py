@@ -295,7 +295,6 @@ def test_reply_that_an_earlier_run_withheld_is_made():
     assert [receipt.reply(timeout=0) for receipt in receipts] == [0, 1, 2]
 
 
-@pytest.mark.needs_owner
 def test_task_finds_its_unrecorded_enqueue_although_other_tasks_have_continued(clock):
     ids, other = [], define(lambda: None)
 

@@ -94,7 +94,6 @@ SHAPES = {
 }  # fmt: skip
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("name", "is_child"),
     [
@@ -115,7 +114,6 @@ def test_job_whose_handler_called_a_step_is_frozen_until_it_is_resumed_by_its_id
     assert client.replay(handle.id).agrees
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ["except", "other error", "in_finally", "nested", "handles_group"])
 def test_cancelling_runs_the_compensations_and_not_the_failed_call(name):
     handle = run(paid(SHAPES[name]))
@@ -237,7 +235,6 @@ def test_error_that_middleware_replaces_is_not_retried(name):
 
 
 @pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_before_the_ack_does_not_run_the_failed_call(clock, monkeypatch, is_child):
     finish, child = Finisher.finish, deploy(handles(), "programs.middle")
 
@@ -258,7 +255,6 @@ def test_crash_before_the_ack_does_not_run_the_failed_call(clock, monkeypatch, i
 
 @pytest.mark.parametrize("max_attempts", [1, 3])
 @pytest.mark.parametrize("name", ["no step", "ctx.step"])
-@pytest.mark.needs_owner  # Each new owner extends the lease that has to expire.
 def test_crash_before_the_ack_freezes_a_job_whose_error_has_no_record(clock, monkeypatch, name, max_attempts):
     finish = Finisher.finish
 
@@ -312,7 +308,6 @@ def waits(ctx):
     ctx.wait_signal("approved", timeout=60)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize(
     ("shape", "options"),

@@ -21,7 +21,7 @@ from tests.integration.api.programs import deploy, done
 from tests.integration.manual_worker import claim
 
 clock = programs.clock
-pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.needs_owner]
+pytestmark = pytest.mark.usefixtures("clock")
 HOUR, DAY = 3600, 86400
 
 

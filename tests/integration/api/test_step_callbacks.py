@@ -16,7 +16,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import do, done, fail_once, finish, later, reported, start
 
 clock = programs.clock
-pytestmark = pytest.mark.slow
 
 
 def send(address):

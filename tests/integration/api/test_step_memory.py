@@ -16,7 +16,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 #: How many pictures were in memory each time that one was loaded.
 counts = []

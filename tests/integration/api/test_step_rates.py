@@ -81,7 +81,7 @@ def in_a_race(ctx, name):
     ctx.first(late=lambda: ctx.sleep("late", 86400), work=lambda: in_a_loop(name))
 
 
-@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.release)])
 @pytest.mark.parametrize(
     "function", [in_a_loop, in_an_async_loop, in_tasks, in_threads_of_tasks, in_a_pool, in_a_step, in_a_race]
 )
@@ -164,7 +164,6 @@ def test_retry_after_holds_back_the_other_callers(clock, delay, pause, attempts)
     assert (done, starts[1] - starts[0]) == (["south", "north"], timedelta(seconds=pause))
 
 
-@pytest.mark.needs_owner
 def test_lifting_a_pause_wakes_the_jobs_of_every_key_within_the_limit(clock):
     @step(rate="shop", rate_key="shop")
     def rejected(shop):
@@ -191,7 +190,6 @@ def test_lifting_a_pause_wakes_the_jobs_of_every_key_within_the_limit(clock):
         lift("shops")
 
 
-@pytest.mark.needs_owner
 def test_lift_that_cannot_reach_a_line_says_so_and_can_be_repeated(clock, monkeypatch):
     @step(rate="crm")
     def rejected():
@@ -287,7 +285,6 @@ def test_cancelled_job_makes_only_the_calls_of_its_cleanup():
     assert starts[2] - starts[0] > MINUTE
 
 
-@pytest.mark.needs_owner
 def test_job_that_waits_for_a_limit_is_neither_sleeping_nor_retrying(clock):
     def main(ctx):
         ctx.sleep("first", 0)
@@ -417,7 +414,6 @@ def test_steps_before_a_failure_do_not_make_a_retry_free(clock):
     assert [run.outcome for run in drain(with_scheduled=True, limit=2).runs] == ["retry", "retry"]
 
 
-@pytest.mark.needs_owner
 def test_job_that_throttling_has_failed_says_so():
     handle, output = deploy(advancing, max_attempts=2).enqueue(), StringIO()
     drain(with_scheduled=True)
@@ -426,7 +422,6 @@ def test_job_that_throttling_has_failed_says_so():
     assert "2 of the job's 2 attempts ended with RetryAfter" in " ".join(output.getvalue().split())
 
 
-@pytest.mark.needs_owner
 def test_free_retry_after_counts_as_retrying_until_the_job_continues(clock, caplog):
     def main(ctx):
         if not done:

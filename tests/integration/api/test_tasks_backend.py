@@ -502,7 +502,6 @@ def test_running_result() -> None:
     assert result.started_at is not None
 
 
-@pytest.mark.needs_owner
 def test_reclaimed_attempt_is_counted(belay_clock: SimClock) -> None:
     result = tasks.noop.enqueue()
     manual_worker.claim(now=belay_clock.now())
@@ -803,7 +802,6 @@ def test_number_keys_become_strings_in_arguments_and_results(sent: list[Any]) ->
 
 
 @pytest.mark.parametrize("cause", ["exception", "unstorable", "cancel", "reclaim"])
-@pytest.mark.needs_owner
 def test_task_finished_carries_the_stored_failure(
     no_retries: None, sent: list[Any], belay_clock: SimClock, cause: str
 ) -> None:

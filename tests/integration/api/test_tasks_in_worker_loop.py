@@ -27,7 +27,7 @@ if django.VERSION >= (6, 0):
 else:
     from django_tasks import task
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.needs_owner]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.release]
 seen = []
 
 

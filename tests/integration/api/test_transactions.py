@@ -22,6 +22,8 @@ from tests.app import jobs
 from tests.integration.lookups import count
 from tests.integration.manual_worker import claim, park, run, storage
 
+pytestmark = pytest.mark.quick
+
 committed = pytest.mark.django_db(transaction=True)
 
 

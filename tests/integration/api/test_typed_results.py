@@ -82,7 +82,6 @@ def test_pydantic_argument_step_value_and_result():
     assert handle.typed_result() == Price(net=3)
 
 
-@pytest.mark.needs_owner
 def test_async_wait_for_a_job_that_only_the_test_sees_is_rejected(monkeypatch):
     monkeypatch.setattr("django_belay._api.results.ASYNC_TEST_POLLS", 1)
     monkeypatch.setattr("django_belay.workflows._handle.ASYNC_TEST_POLLS", 1)

@@ -22,6 +22,8 @@ from tests.integration.api.programs import (
 )
 from tests.integration.manual_worker import claim
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 
@@ -255,7 +257,6 @@ def rolls_back(ctx):
     waits(ctx)
 
 
-@pytest.mark.needs_owner
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("generations", [1, 2])
 @pytest.mark.parametrize("function", [rolls_back, catches_and_fails])
@@ -276,7 +277,6 @@ def test_fork_that_keeps_the_steps_after_an_unrecorded_one(function, generations
     assert list_differences(fork, clock) == [None] * 3
 
 
-@pytest.mark.needs_owner
 @pytest.mark.django_db(transaction=True)
 def test_fork_that_rolls_back_the_same_step_again():
     def function(ctx):
@@ -291,7 +291,6 @@ def test_fork_that_rolls_back_the_same_step_again():
     assert find_difference(fork) is None
 
 
-@pytest.mark.needs_owner
 def test_waiting_fork_that_has_yet_to_see_the_failure_of_a_child(clock):
     child = deploy(refuse, kind="programs.child", max_attempts=1)
 

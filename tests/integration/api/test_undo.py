@@ -29,7 +29,6 @@ from tests.integration.api.programs import (
 )
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @dataclass

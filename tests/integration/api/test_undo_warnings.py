@@ -17,7 +17,6 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
 
 clock = programs.clock
-pytestmark = pytest.mark.needs_owner
 
 
 @step

@@ -24,7 +24,6 @@ def test_values_under_drain(seed, tmp_path, monkeypatch):
     assert missing == []
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", table.EXCEPTIONS)
 def test_exception_is_in_the_reference(name):
     assert table.EXCEPTIONS[name] in " ".join((ROOT / "docs/reference/job-rules.md").read_text().split())

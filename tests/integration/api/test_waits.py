@@ -22,7 +22,7 @@ from tests.app import jobs
 from tests.integration.manual_worker import ack, claim
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.quick]
 
 
 @pytest.fixture
@@ -103,7 +103,6 @@ def test_notification_wakes_waiter(listening: threading.Semaphore) -> None:
 
 
 @pytest.mark.usefixtures("rare_polls")
-@pytest.mark.needs_owner
 def test_all_waiters_are_notified(registered: threading.Semaphore) -> None:
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     results: list[Any] = []
@@ -157,7 +156,6 @@ def join_background_reader() -> None:
 
 
 @pytest.mark.usefixtures("rare_polls")
-@pytest.mark.needs_owner
 def test_sync_and_async_waiters_share_listener(
     registered: threading.Semaphore, listening: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,7 +35,7 @@ from tests.integration.lookups import count, is_close_to, rows
 from tests.integration.manual_worker import ack, claim, park, storage
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 committed = pytest.mark.django_db(transaction=True)
 
 FAILED = Failed(error={"error": "boom"})
@@ -317,7 +317,7 @@ def run_concurrently(*calls: Callable[[], None]) -> None:
     assert not any(thread.is_alive() for thread in threads)
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.postgres
 @committed
 def test_concurrent_acks_release_dependent_once() -> None:
@@ -361,7 +361,6 @@ def test_wait_times_out() -> None:
         handle.wait(timeout=-1)
 
 
-@pytest.mark.needs_owner
 def test_wait_in_test_transaction_suggests_drain() -> None:
     handle = diamond().enqueue()
     with pytest.raises(ConfigurationError, match=r"testing\.drain\(\)"):

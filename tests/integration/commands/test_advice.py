@@ -33,7 +33,7 @@ from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize(("choice", "rest"), [(0, ["ship"]), (1, ["charge", "ship"])])

@@ -18,7 +18,6 @@ from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
 clock = programs.clock
-pytestmark = pytest.mark.slow
 
 
 @job(kind="relatives.order", give_up_on=ConnectionError)

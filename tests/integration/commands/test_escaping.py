@@ -66,7 +66,6 @@ def run_command(*arguments: str) -> str:
     return out.getvalue()
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("output_format", ["text", "json", "jsonl"])
 def test_command_output_is_escaped(job_id: int, output_format: str) -> None:
     commands: list[list[Any]] = [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 from datetime import UTC, datetime, timedelta
 from io import BytesIO, StringIO, TextIOWrapper
 from typing import Any
@@ -21,7 +20,7 @@ from tests.integration.commands.jobs_helpers import as_json, command, run_with_c
 from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import claim, run, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 
 
 def test_list_includes_all_columns_and_cursor() -> None:
@@ -220,7 +219,7 @@ def test_stats_count_queues_and_workers() -> None:
     assert "No unfinished or failed jobs." in command("belay_stats", "--queue", "mail")
 
 
-@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="journal only")
+@pytest.mark.journal
 def test_journal_stats() -> None:
     jobs.echo.enqueue(1)
     stats = as_json("belay_stats")["journal"]

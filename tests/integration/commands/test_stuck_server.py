@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.release
+
 SERVER = """
 import os, signal
 signal.alarm(20)
@@ -21,7 +23,6 @@ sys.exit(Reloader(Service([sys.executable, "-c", sys.argv[1]], is_server=True), 
 """
 
 
-@pytest.mark.full
 def test_server_is_signalled_until_it_stops():
     output = subprocess.check_output([sys.executable, "-c", RELOADER, SERVER], text=True, timeout=60)
     assert output == "stopped\n"

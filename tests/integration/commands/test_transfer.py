@@ -353,7 +353,6 @@ INVALID_ROWS: dict[str, tuple[str, Any]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
 @pytest.mark.parametrize("case", INVALID_ROWS)
 def test_invalid_row_is_rejected(

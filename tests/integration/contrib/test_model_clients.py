@@ -15,7 +15,7 @@ from tests import provider as replies
 from tests.integration.repository.examples import blocks
 from tests.provider import Provider, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.full]
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 PAGE = Path(__file__).parents[3] / "docs/how-to/model-clients.md"
 

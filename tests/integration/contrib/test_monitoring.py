@@ -83,7 +83,6 @@ def test_health_reports_problems() -> None:
     assert body["problems"][0].startswith("Queue mail has 1 job due but no workers.")
 
 
-@pytest.mark.every_case
 @pytest.mark.django_db
 @with_urls
 @pytest.mark.parametrize("url", ["/health/", "/metrics/", "/closed/"])
@@ -168,7 +167,7 @@ def test_registering_collector_does_not_query_storage(monkeypatch: pytest.Monkey
     CollectorRegistry(auto_describe=True).register(BelayCollector())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.django_db(transaction=True)
 def test_alive_file_tracks_claim_loop(start_worker: StartWorker, tmp_path: Path) -> None:
     file = tmp_path / "alive"
@@ -187,7 +186,7 @@ def test_alive_file_tracks_claim_loop(start_worker: StartWorker, tmp_path: Path)
     eventually(lambda: file.stat().st_mtime >= resumed_at)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.django_db(transaction=True)
 def test_unwritable_alive_file_is_rejected(start_worker: StartWorker, tmp_path: Path) -> None:
     file = tmp_path / "missing" / "alive"

@@ -43,7 +43,7 @@ from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCance
 from django_belay.steps import current_async_context, current_context, current_step
 from django_belay.testing import drain
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock"), pytest.mark.full]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock"), pytest.mark.release]
 
 
 PROGRAMS: list[Callable[[], Any]] = []
@@ -521,7 +521,6 @@ CHANGED_TOOLS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGED_TOOLS)
 @pytest.mark.parametrize("turns", [[["create"], ["pause"]], [["create", "pause"]]], ids=["earlier", "latest"])
 def test_recorded_call_is_replayed_after_its_tool_changes(change: str, turns) -> None:
@@ -530,7 +529,6 @@ def test_recorded_call_is_replayed_after_its_tool_changes(change: str, turns) ->
     assert (sorted(finish(handle)), Group.objects.count()) == (["1", "paused"], 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["removed", "rejected", "needs_no_approval"])
 @pytest.mark.parametrize("is_conditional", [False, True])
 def test_approvals_are_replayed_after_their_tool_changes(change: str, is_conditional: bool) -> None:

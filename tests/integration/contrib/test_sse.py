@@ -186,7 +186,6 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("payload", HOSTILE)
 def test_payload_cannot_break_framing(payload: Any) -> None:
     job = finished_job(payload)

@@ -1,14 +1,13 @@
 """Test selection, prerequisites and the test runner."""
 
 import os
-import shlex
 import subprocess
 import sys
 
 import pytest
 
-from tests import selection, suites
-from tests.affected import AFFECTED_SUITES, affects
+from tests import suites
+from tests.conformance import read_conformance
 from tests.prerequisites import ROOT
 
 
@@ -26,7 +25,7 @@ def run_pytest(*arguments, **variables):
     )
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_missing_server_stops_the_run_at_the_first_database_test():
     result = run_pytest("--postgres=url", "tests/integration/api/test_enqueue.py")
     assert result.returncode == 3
@@ -34,10 +33,10 @@ def test_missing_server_stops_the_run_at_the_first_database_test():
     assert run_pytest("--postgres=url", "tests/unit/test_conf.py").returncode == 0
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_missing_vectors_fail_only_if_required(tmp_path):
     variables = {"BELAY_SHARED_FIXTURES": str(tmp_path), "CI": "true"}
-    result = run_pytest("tests/contract", "tests/unit/test_conf.py", "-m", "not slow", **variables)
+    result = run_pytest("tests/contract", "tests/unit/test_conf.py", "--tier=quick", **variables)
     assert result.returncode == 0, result.stdout
     assert "vectors are missing" in result.stdout
     result = run_pytest("tests/contract", "--require-vectors", **variables)
@@ -51,34 +50,52 @@ def collect(*arguments):
     return [line for line in result.stdout.splitlines() if "::" in line]
 
 
-@pytest.mark.full
-def test_quick_slow_and_process_suites_partition_the_tests():
-    paths = ["tests/behaviour/storage/test_events.py", "tests/compat/test_mixed_versions.py"]
-    collected = []
-    for suite in ("quick", "slow", "processes"):
-        collected += collect("-o", f"testpaths={' '.join(paths)}", *shlex.split(suites.SUITES[suite]))
-    assert sorted(collected) == sorted(collect(*paths))
+SAMPLE = """
+import pytest
+
+def test_unmarked(): ...
+
+@pytest.mark.quick
+@pytest.mark.parametrize("case", ["first", pytest.param("costly", marks=pytest.mark.release), "middle", "last"])
+def test_quick(case): ...
+
+@pytest.mark.journal
+def test_journal(): ...
+
+@pytest.mark.quick
+@pytest.mark.postgres
+def test_postgres(): ...
+"""
+QUICK = {"quick[first]", "quick[middle]", "quick[last]"}
 
 
-def test_listed_conformance_and_mutation_tests_run_without_full():
-    assert len(selection.DEFAULT_PROCESS_TESTS) <= selection.MAX_DEFAULT_PROCESS_TESTS
-    # These modules cannot be collected without the vectors, and no rule marks them.
-    required = {test for test in selection.list_required_tests() if not test.startswith("tests/contract/")}
-    collected = collect("--no-full", *sorted({test.partition("::")[0] for test in required}))
-    assert required - {*collected, *(test.partition("[")[0] for test in collected)} == set()
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (["--tier=quick"], {*QUICK, "postgres"}),
+        (["--tier=merge"], {*QUICK, "postgres", "unmarked"}),
+        ([], {*QUICK, "postgres", "unmarked", "quick[costly]"}),
+        (["--tier=merge", "--belay-storage=journal"], {*QUICK, "journal"}),
+        (["--belay-storage=journal"], {*QUICK, "journal", "unmarked", "quick[costly]"}),
+    ],
+)
+def test_pytest_selects_tests_by_tier_and_backend(tmp_path, options, expected):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    collected = collect("-c", "pyproject.toml", "-p", "tests.conftest", str(tmp_path), *options)
+    assert {test.partition("::test_")[2] for test in collected} == expected
 
 
-@pytest.mark.full
-def test_slow_test_keeps_only_its_first_and_last_case_without_full():
-    thinned = "tests/admin/test_changelist.py::test_filters_and_search"
-    marked = "tests/admin/test_actions.py::test_action_requires_its_permission"
-    quick = "tests/unit/journal/test_system_calls.py"
-    first, *middle, last = collect(thinned)
-    assert middle
-    assert set(collect("--no-full", thinned, marked, quick)) == {first, last, *collect(marked, quick)}
+@pytest.mark.release
+def test_conformance_tests_run_for_a_merge():
+    named = {test for entry in read_conformance() for test in entry["tests"]}
+    # These modules are quick, and cannot be collected without the vectors.
+    named = {test for test in named if not test.startswith("tests/contract/")}
+    collected = collect("--tier=merge", *sorted({test.partition("::")[0] for test in named}))
+    assert named - {test.partition("[")[0] for test in collected} == set()
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_order_can_be_reversed_or_shuffled():
     path = "tests/projects/test_stopping.py"
     usual, shuffled = collect(path), collect(path, "--shuffle=7")
@@ -87,63 +104,9 @@ def test_order_can_be_reversed_or_shuffled():
     assert sorted(shuffled) == sorted(usual)
 
 
-def test_affected_runs_follow_committed_uncommitted_and_new_files(tmp_path, monkeypatch):
-    def git(*arguments):
-        subprocess.run(
-            ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com", *arguments], check=True
-        )
-
-    def change(path):
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).touch()
-        return list(suites.list_runs(*suites.parse(["--affected", "base"])))
-
-    monkeypatch.chdir(tmp_path)
-    git("init")
-    git("commit", "--allow-empty", "--message=Start")
-    git("branch", "base")
-    assert change("CHANGELOG.md") == []
-    assert change("django_belay/contrib/celery/beat.py") == ["processes", "celery"]
-    git("add", ".")
-    git("commit", "--message=Change")
-    assert change("django_belay/static/admin.css") == ["processes", "celery", "browser"]
-    git("add", ".")
-    module = "tests/projects/test_new.py"
-    assert change(module) == ["processes", "celery", "browser", module, f"{module}, reversed"]
-    assert set(suites.SUITES) - set(change("django_belay/unknown.py")) == {"quick"}
-
-
-@pytest.mark.parametrize(
-    ("path", "suite"),
-    [
-        ("docs/patterns/saga.md", "projects"),
-        ("docs/patterns/progress-bar.md", "browser"),
-        ("django_belay/explanation/headlines.py", "projects"),  # The advice on the sample programs.
-        # The jobs of every release must resume.
-        ("django_belay/contrib/celery/bridge.py", "processes"),
-        ("django_belay/db/outbox/__init__.py", "processes"),
-        ("django_belay/engine/durable/durable_run.py", "processes"),
-        ("django_belay/records/reserved.py", "processes"),
-        ("django_belay/storage/journal/rpc/client.py", "processes"),
-        ("django_belay/storage/postgres/store.py", "processes"),
-    ],
-)
-def test_change_selects_the_suite_that_covers_it(path, suite):
-    assert affects(path, suite)
-
-
-def test_rules_name_existing_files_and_suites():
-    for pattern, names in AFFECTED_SUITES.items():
-        assert list(ROOT.glob(pattern)), pattern
-        assert set(names.split()) <= set(suites.SUITES)
-    on_both = (*selection.ON_BOTH_BACKENDS, *selection.ENGINE_ON_BOTH_BACKENDS)
-    for start in (*selection.SLOW_PATHS, *on_both, *selection.PROCESS_PATHS):
-        assert list(ROOT.glob(start.partition("::")[0] + "*")), start
-
-
 @pytest.mark.parametrize(("codes", "expected"), [([0, 0], 0), ([1, 0], 1), ([0, 5], 0), ([5, 5], 1)])
 def test_runner_fails_if_a_suite_fails_or_no_test_runs(monkeypatch, codes, expected):
     results = iter(codes)
     monkeypatch.setattr(suites, "command", lambda *_: [sys.executable, "-c", f"exit({next(results)})"])
-    assert suites.main(["--suite=quick", "--suite=slow"]) == expected
+    assert suites.main(["--suite=core", "--suite=journal"]) == expected
     assert list(results) == []

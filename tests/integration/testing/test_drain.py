@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +29,7 @@ from django_belay.testing import DrainReport, SimClock, adrain, assert_enqueued,
 from tests.integration import manual_worker
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.quick]
 committed = pytest.mark.django_db(transaction=True)
 
 ran: list[Any] = []
@@ -530,7 +529,7 @@ def test_ctx_fail_is_reported_and_raised() -> None:
         drain(raise_failures=True)
 
 
-@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="journal only")
+@pytest.mark.journal
 def test_oversized_result_fails_job() -> None:
     handle = repeats.enqueue("x", MAX_JOURNAL_RESULT_BYTES)
     run, _ = drain().runs

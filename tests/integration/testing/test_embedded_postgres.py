@@ -20,7 +20,7 @@ from django_belay.testing import embedded
 from django_belay.testing.postgres import PostgresServer, find_postgres
 from tests.prerequisites import ROOT
 
-pytestmark = [pytest.mark.postgres, pytest.mark.slow]
+pytestmark = [pytest.mark.postgres, pytest.mark.release]
 
 # Starts a server, prints its directory and waits to be killed.
 OWNER_SCRIPT = """
@@ -104,7 +104,6 @@ def test_sigterm_stops_server_and_owner(owner: subprocess.Popen[str]) -> None:
     assert not base.exists()
 
 
-@pytest.mark.full
 def test_next_start_cleans_up_after_killed_process(owner: subprocess.Popen[str]) -> None:
     assert owner.stdout is not None
     leftover = Path(owner.stdout.readline().strip())
@@ -141,7 +140,6 @@ def test_keep_as_shares_server_and_preserves_data() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a server as another user")
-@pytest.mark.full
 def test_binaries_are_copied_if_server_user_cannot_access_them(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

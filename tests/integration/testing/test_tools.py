@@ -424,7 +424,6 @@ def test_inline_fixture(belay_inline: None) -> None:
     assert ran == [1]
 
 
-@pytest.mark.slow
 def test_plugin_loads_without_django_settings(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("def test_it(): pass")
     command = [

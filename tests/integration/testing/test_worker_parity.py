@@ -11,6 +11,8 @@ from django_belay.testing import drain, run_inline
 from tests.app.database_jobs import TABLE
 from tests.integration.workers import eventually
 
+pytestmark = pytest.mark.release
+
 EXPECTED = {job.kind: outcome for job, outcome in TABLE}
 
 
@@ -32,7 +34,6 @@ def get_outcomes(handles):
     return {handle.job.kind: get_outcome(handle) for handle in handles}
 
 
-@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_in_a_worker(start_worker):
     worker, handles = start_worker(), []
@@ -54,7 +55,6 @@ class TestInATestCase(TestCase):
         assert get_outcomes(handles) == EXPECTED
 
 
-@pytest.mark.full
 @pytest.mark.django_db(transaction=True)
 def test_inline_in_a_block_that_commits():
     with run_inline(raise_failures=False), transaction.atomic():

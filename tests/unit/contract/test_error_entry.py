@@ -86,7 +86,7 @@ def test_named_entry_includes_detail() -> None:
     }  # fmt: skip
 
 
-@pytest.mark.full
+@pytest.mark.release
 @given(st.dictionaries(st.text(st.characters()), anything, max_size=5))
 def test_arbitrary_entry_is_made_storable(entry: dict[str, Any]) -> None:
     stored = storable_entry(entry)

@@ -252,7 +252,7 @@ def deep(tag: bytes, levels: int) -> bytes:
     return b"\x83" + tag * levels
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @pytest.mark.parametrize(
     "data",
     [
@@ -262,11 +262,12 @@ def deep(tag: bytes, levels: int) -> bytes:
         deep(b"\x74\x00\x00\x00\x01\x61\x01", 200_000),
         deep(b"\x6c\x00\x00\x00\x01", 200_000) + integer(1) + b"\x6a" * 200_000,
         deep(b"\x6c\x00\x00\x00\x00", 200_000),
-        pytest.param(deep(b"\x6c\x00\x00\x00\x01\x61\x01", 200_000), marks=pytest.mark.full),
+        pytest.param(deep(b"\x6c\x00\x00\x00\x01\x61\x01", 200_000), marks=pytest.mark.release),
         compressed(b"\x6d" + struct.pack(">I", 50_000_000) + bytes(50_000_000)),
         compressed(b"\x6d" + struct.pack(">I", 120_000_000) + bytes(120_000_000), size=10),
         pytest.param(
-            compressed(b"\x6c" + struct.pack(">I", 2_000_000) + b"\x6a" * 2_000_001), marks=pytest.mark.full
+            compressed(b"\x6c" + struct.pack(">I", 2_000_000) + b"\x6a" * 2_000_001),
+            marks=pytest.mark.release,
         ),
         compressed(b"\x68\xff" * 100_000),
     ],

@@ -191,7 +191,7 @@ def test_last_duplicate_key_wins() -> None:
     assert loads(b'{"a":1,"a":2}') == {"a": 2}
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_loads_and_dumps_limit_depth() -> None:
     assert loads(b"[" * MAX_DEPTH + b"]" * MAX_DEPTH)
     for data in (b"[" * (MAX_DEPTH + 1) + b"]" * (MAX_DEPTH + 1), b"[" * 1_000_000, b'{"a":' * 1_000_000):

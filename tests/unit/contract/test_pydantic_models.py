@@ -204,7 +204,7 @@ def test_forbidden_field_is_reported_as_an_unknown_name():
     assert caught.value.has_unknown_name
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_pydantic_is_not_imported_for_other_types():
     code = """
 import sys

@@ -176,7 +176,7 @@ def test_unknown_class_uses_loaded_bases(path):
     assert "this" not in sys.modules
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_extreme_exceptions_keep_their_class():
     class Unprintable(Exception):
         def __str__(self):

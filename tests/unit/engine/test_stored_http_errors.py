@@ -50,10 +50,8 @@ class WithProperty(Exception):
         pytest.param(lambda: catch(from_requests()), id="requests"),
         pytest.param(lambda: catch(from_httpx()), id="httpx"),
         pytest.param(lambda: WithProperty(from_requests()), id="property"),
-        pytest.param(lambda: from_sdk("openai"), id="openai", marks=[pytest.mark.slow, pytest.mark.full]),
-        pytest.param(
-            lambda: from_sdk("anthropic"), id="anthropic", marks=[pytest.mark.slow, pytest.mark.full]
-        ),
+        pytest.param(lambda: from_sdk("openai"), id="openai", marks=pytest.mark.release),
+        pytest.param(lambda: from_sdk("anthropic"), id="anthropic", marks=pytest.mark.release),
     ],
 )
 def test_response_keeps_only_its_status_code(make):

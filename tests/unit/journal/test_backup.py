@@ -285,7 +285,7 @@ def test_salvage_rounds_retention_up_to_hours(root: str, base: str) -> None:
     assert salvage(root, f"{base}/saved", durability="write").summary.retention == "2 hours"
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_salvage_uses_bounded_memory(base: str) -> None:
     root = f"{base}/large"
     create_store(root, now_ms=1, retention=INFINITY, durability="write")

@@ -53,7 +53,7 @@ def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: s
     assert len(os.listdir(f"{root}/epochs")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_appends_during_compaction_are_preserved(root: str) -> None:
     history = History(seed=11)
     with open_store(root) as journal:
@@ -217,8 +217,10 @@ def test_extended_jobs_and_tables_are_preserved(root: str) -> None:
     assert reread(root) == last
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 4))])
+@pytest.mark.merge
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 4))]
+)
 def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int) -> None:
     rows = RowHistory(seed)
     with open_store(root) as journal:

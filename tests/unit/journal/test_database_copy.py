@@ -322,8 +322,7 @@ def run_1_3(tmp_path_factory, pytestconfig, settings):
     return lambda *arguments: subprocess.run([*command, *arguments], env=environment, check=True)
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("definition", ["(a)", GENERATED, COLLATED])
 def test_backup_of_1_3_is_restored(site, run_1_3, definition):
     add_project_table(site, definition)

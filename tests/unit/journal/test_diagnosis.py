@@ -209,7 +209,7 @@ def test_control_characters_in_file_names_are_escaped(base: str) -> None:
     assert "\x1b" not in report["message"]
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_permission_error_reports_path_owner_and_mode(base: str) -> None:
     store, hidden = init(base), init(base, "hidden/store")
     os.chmod(f"{base}/hidden", 0o700 if os.geteuid() == 0 else 0)
@@ -228,7 +228,7 @@ def test_permission_error_reports_path_owner_and_mode(base: str) -> None:
         assert "as the user that runs the workers" in report["message"]
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_unreadable_file_is_not_reported_as_corrupt(base: str) -> None:
     commands, paths = [], []
     for number, name in enumerate(
@@ -245,7 +245,7 @@ def test_unreadable_file_is_not_reported_as_corrupt(base: str) -> None:
         assert "cannot read" in report["message"]
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_ancestor_directories_need_only_execute_permission(base: str) -> None:
     """Home directories are often execute-only. Only the store and its parent need to be readable."""
     is_root = os.geteuid() == 0

@@ -14,7 +14,7 @@ from tests.prerequisites import ROOT, missing_tool
 
 from .fixtures import PAYLOADS, build_fixtures
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 # An input's first byte selects its decoder, so this order must match tests.unit.journal.fuzz.DECODERS.
 DECODERS = ("record", "segment", "value", "events", "current", "manifest", "marker", "catalog")
@@ -41,7 +41,6 @@ def seeds(decoder: str) -> list[bytes]:
     return [body, body[12:-4], fixtures["metadata-current"][:-4], fixtures["metadata-marker"][:-4]]
 
 
-@pytest.mark.full
 def test_fuzzed_input_is_rejected_or_round_trips(tmp_path: Path) -> None:
     corpus = tmp_path / "corpus"
     corpus.mkdir()

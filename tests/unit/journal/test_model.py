@@ -24,7 +24,7 @@ from .expiry import compact_by_age
 from .helpers import verify
 from .history import History, dump_state
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.merge
 
 STEPS = int(os.environ.get("BELAY_MODEL_STEPS", "60"))
 

@@ -176,7 +176,7 @@ def test_retention_round_trip(retention: Any) -> None:
     assert encode_manifest(decode_manifest(data)) == data
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 def test_manifest_is_exempt_from_node_limit() -> None:
     """A list of 9,100 base segments exceeds the node limit for payloads."""
     bases = tuple(

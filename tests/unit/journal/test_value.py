@@ -31,7 +31,7 @@ VALUES = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @settings(max_examples=300)
 @given(VALUES)
 def test_value_round_trips_and_matches_reference_encoder(value: Any) -> None:
@@ -57,7 +57,7 @@ def test_arbitrary_bytes_are_rejected_or_round_trip(data: bytes) -> None:
     assert encode_value(value) == data
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @settings(max_examples=300)
 @given(VALUES, st.data())
 def test_modified_encoding_is_rejected_or_round_trips(value: Any, data: st.DataObject) -> None:

@@ -155,7 +155,7 @@ def naive_slots(expression: Expression, zone: tzinfo, start: datetime, end: date
     return slots
 
 
-@pytest.mark.full
+@pytest.mark.release
 @given(expressions(), st.sampled_from(CHANGES), st.integers(0, 2880))
 @example(
     Expression(
@@ -444,7 +444,7 @@ def test_impossible_day_is_allowed_with_weekday() -> None:
     assert next_texts("0 0 31 2 MON", "2030-02-01 00:00", 1) == ["02-04 00:00"]
 
 
-@pytest.mark.slow
+@pytest.mark.merge
 @given(st.text(max_size=40))
 def test_arbitrary_text_raises_only_invalid_cron(text: str) -> None:
     with contextlib.suppress(InvalidCron):

@@ -1,5 +1,5 @@
-# Every check of .ci/run --full, once a week. The tests of the contracts' vectors are skipped: see tests/README.md.
-name: Full
+# Every check of .ci/run --release, once a week. The tests of the contracts' vectors are skipped: see tests/README.md.
+name: Release tier
 
 on:
   schedule:
@@ -10,13 +10,13 @@ permissions:
   contents: read
 
 jobs:
-  full:
+  release:
     runs-on: ubuntu-24.04
     # .ci/run installs Debian 12's packages. --init reaps the processes that the tests kill.
     container:
       image: node:22-bookworm
       options: --init --shm-size=1g
-    timeout-minutes: 300
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
         with:
@@ -24,4 +24,4 @@ jobs:
           fetch-depth: 0  # Some tests run earlier releases.
       - uses: mamba-org/setup-micromamba@v2
       - uses: dtolnay/rust-toolchain@stable  # Builds orjson for a Python that it has no wheel for.
-      - run: bash .ci/run --full
+      - run: bash .ci/run --release
