@@ -309,7 +309,7 @@ class StepMismatch(BelayError):
 
 
 class ReplayDiverged(StepMismatch):
-    """A run left its step history in another way. The job is frozen without a retry."""
+    """A run diverged from its step history, as by returning early. The job is frozen without a retry."""
 
 
 class NotReplayable(BelayError, ValueError):

@@ -114,7 +114,7 @@ def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
 
 @checks.register("belay", deploy=True)
 def check_default_alerts(**_: Any) -> list[checks.CheckMessage]:
-    """Check the alerts of a project that has not set ``ALERTS``, for ``check --deploy``. Development doesn't need them."""
+    """Check the default alerts, for ``check --deploy``. Development doesn't need them."""
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if not config.has_default_alerts:
         return []

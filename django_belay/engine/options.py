@@ -80,7 +80,7 @@ def is_exception_class(value: object) -> bool:
 
 
 def _read_step_defaults(root: Section, key: str, default: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of ``@step`` that are set. A key that is missing keeps its default, and ``None`` removes it."""
+    """Return the options of ``@step`` that are set. A missing key keeps its default, and ``None`` removes it."""
     section = root.section(key)
     section.values = {**default, **section.values}
     has_wait = section.values.get("wait_in_place") is not None

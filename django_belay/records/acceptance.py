@@ -12,7 +12,7 @@ from django_belay.contract.outcome import DIFFERENCE, hash_difference
 from django_belay.records.reserved import ACCEPTED
 from django_belay.records.unfreezing import has_mismatch, has_needed_review
 
-#: The start and the end of the two differences after which a job would repeat a finished call.
+#: A job would repeat a finished call after a difference that starts with the first text or ends with the second.
 WAITED_IN_TRANSACTION: Final = "It waited inside atomic()"
 REPLACED_CALL: Final = "where an earlier run made a different call."
 

@@ -1,6 +1,6 @@
 """The divergences and warnings that are shown on a job's page.
 
-They are stored in signals, so that they never affect a replay. Released data has each as a string, in which only a
+They are stored in signals, so that they never affect a replay. Each is a string, in which only a
 prefix marks a warning.
 """
 

@@ -196,7 +196,9 @@ RETRYING_SCOPE = _scope("$retrying", "A job that parked to retry a step.", kept=
 IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a signal that was sent to it.")
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
-DIVERGED_SCOPE = _scope("$diverged", "The latest such report of a kind.")
+DIVERGED_SCOPE = _scope(
+    "$diverged", "The latest warning about a job of each kind. Earlier releases also stored divergences."
+)
 MISSED_UNDOS_SCOPE = _scope(
     "$missed_undos", "The work that the compensations of an aborted job may have missed."
 )

@@ -73,6 +73,7 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
     finds_accidents = ending.is_final(job, options) and may_apply(job.kind, definition, may_be_child=is_child)
     if finds_accidents:
         ending = ending._replace(records=_read_records(services, job, options, ending.records))
+    freezes = options.freeze_on_error if definition else _read_freeze_on_error(ending.records or {})
     rules = Rules(
         options=options,
         now=services.clock.now(),
@@ -80,9 +81,7 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
         max_attempts=options.max_attempts or settings.max_attempts,
         skips_backoffs=services.skips_backoffs,
         finds_accidents=finds_accidents,
-        freezes_accidents=options.freeze_on_error
-        if definition
-        else _read_freeze_on_error(ending.records or {}),
+        freezes_accidents=freezes,
     )
     outcome = decide(ending, job, rules)
     return None if outcome is None else build_ack(claim, outcome, services)
@@ -104,7 +103,7 @@ def _read_records(services: Services, job: Job, options: JobOptions, known: Reco
 
 
 def _read_freeze_on_error(records: Records) -> bool:
-    """Return the option as a job's history states it, for a process that doesn't know its kind."""
+    """Return ``freeze_on_error`` as a job's history states it, for a process that doesn't know its kind."""
     value = envelope.decode_or_opaque(records[DECLARED].value) if DECLARED in records else None
     return not isinstance(value, dict) or bool(value.get(FREEZES_KEY, True))
 

@@ -157,9 +157,8 @@ def decide(ending: Ending, job: Job, rules: Rules) -> Outcome | None:
         return Retried(ready_at=rules.now + outcomes.backoff_delay(rules.backoff, job), error=entry)
     outcome = _classify(outcomes.primary_exception(ending.error), ending, job, rules)
     if isinstance(outcome, Retried | Failed) and (difference := find_difference(ending.error)):
-        if isinstance(
-            cause := find_mismatch(ending.error), ReplayDiverged
-        ):  # Middleware may have wrapped it.
+        cause = find_mismatch(ending.error)  # Middleware may have wrapped it.
+        if isinstance(cause, ReplayDiverged):
             outcome = Failed(error=outcomes.build_error_entry(cause, job, now=rules.now))
         return classify_mismatch(outcome, difference, job)
     return _fail(outcome.error, ending, job, rules) if isinstance(outcome, Failed) else outcome

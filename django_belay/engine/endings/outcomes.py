@@ -139,15 +139,15 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
         return True
     if any(map(is_successful_exit, errors)):
         return True
-    return any(map(is_call_failure, errors)) or is_excluded_by_retry_on(error, errors, options)
+    return any(map(_is_call_failure, errors)) or _is_excluded_by_retry_on(error, errors, options)
 
 
-def is_call_failure(error: BaseException) -> bool:
+def _is_call_failure(error: BaseException) -> bool:
     """Return whether ``ctx.call()`` raised an error because its child job did not succeed."""
     return isinstance(error, JobError) and isinstance(error.__cause__, ChildrenFailed)
 
 
-def is_excluded_by_retry_on(
+def _is_excluded_by_retry_on(
     error: BaseException, leaves: Sequence[BaseException], options: JobOptions
 ) -> bool:
     """Return whether ``retry_on`` rules out a retry because of one of an error's ``leaves``."""

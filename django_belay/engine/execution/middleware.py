@@ -84,7 +84,7 @@ async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: J
 
 
 def _keep_result(handler: Middleware, context: JobContext, awaitable: Awaitable[Any], result: Any) -> Any:
-    """Return the result that middleware has taken for an awaitable. An error would run the finished job again."""
+    """Return the job's result instead of the middleware's awaitable. An error would run the finished job again."""
     if awaitable is not result:
         _discard(awaitable)
         worker_log.error(

@@ -208,9 +208,8 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps, storage: Storage) -> 
     history = steps.history
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = _list_unread(job, history, result.blocked, storage)
-    if any(
-        name.startswith(ACCEPTED) for name in history.steps
-    ):  # These would describe that divergence again.
+    if any(name.startswith(ACCEPTED) for name in history.steps):
+        # These would describe the accepted divergence again.
         result.unread, result.repeated = [], []
     result.divergences = list(steps.divergences.found)
     result.difference = steps.divergences.difference or result.difference

@@ -207,7 +207,7 @@ class Command(PrintingCommand):
         refusal = acceptance.find_refusal(job)
         if refusal:
             raise CommandError(
-                f"Job {job.id} was not changed, because {refusal}. For other ways, use: belay_jobs show {job.id}"
+                f"Job {job.id} was not changed, because {refusal}. To see what else you can do, use: belay_jobs show {job.id}"
             )
         difference = acceptance.find_divergence(job) or ""
         self.stdout.write(output.printable(f"Job {job.id} ({job.kind}) diverged. {difference}"))

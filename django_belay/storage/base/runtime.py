@@ -54,10 +54,7 @@ class CronRow:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class ForeignCronRow(CronRow):
-    """A schedule that django_belay did not write: it has no row in ``belay_x_crons``.
-
-    This is a class rather than a field because the fields of ``CronRow`` are part of the journal's RPC format.
-    """
+    """A schedule that django_belay did not write: it has no row in ``belay_x_crons``."""
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

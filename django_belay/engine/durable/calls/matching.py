@@ -149,7 +149,7 @@ class Calls:
             self.root.unawaited.check("ctx.withdraw_undo")
 
     def diverge(self, problem: str, cure: str) -> None:
-        """Stop the run by raising ``ReplayDiverged``. See ``Divergences`` for the exceptions. This does not block."""
+        """Raise ``ReplayDiverged``, unless it was accepted or the run is read-only. This does not block."""
         if cure == path_checks.CURE and GAP in self.history.steps:
             cure = path_checks.AFTER_RESTORE
         try:

@@ -102,8 +102,8 @@ class Refusals:
     def _find_guarded(self, guard: EarlierCall, sequence: CallSequence, runner: object) -> str | None:
         """Return a child job or a signal wait that the caller has not reached, and that follows a marker.
 
-        Once the run has read a later record, the guard may just have been removed, and a step added further on. Only a
-        child job counts then.
+        Once the run has read a later record, the guard may just have been removed, and a step added further on. In that
+        case, only a child job is returned.
         """
         for outer in earlier.iter_held_up(sequence, runner):
             for child in earlier.iter_children(self._calls, outer):

@@ -52,11 +52,7 @@ def is_unwinding(frame: FrameType, package: str) -> bool:
     """Return whether a frame is in code that would handle ``Cancel``, even if it got there in another way."""
     if not is_project(frame.f_globals.get("__name__", ""), package):
         return False
-    return _is_executing(frame, _list_cleanup(frame.f_code))
-
-
-def _is_executing(frame: FrameType, statements: Iterable[ast.stmt]) -> bool:
-    return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
+    return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in _list_cleanup(frame.f_code))
 
 
 def _handles_cancel(function: FunctionType, package: str) -> bool:

@@ -25,9 +25,8 @@ class HandledErrors:
     def __init__(self) -> None:
         self.failures = ErrorSet()
         self._final = ErrorSet()  # Those that are not retried, because their handlers called steps.
-        self._calls: list[
-            tuple[str, ErrorSet]
-        ] = []  # Each call, with the exceptions that were being handled.
+        # Each call, with the exceptions that were being handled.
+        self._calls: list[tuple[str, ErrorSet]] = []
 
     def note_call(self, name: str) -> None:
         """Note a step or spawn that the caller makes, in case it is handling an exception."""

@@ -3,8 +3,8 @@
 It may if those calls are waits, or steps without an undo or an idempotency key, such as the release of a lock. Any other
 call may have paid or refunded because of the failure. A call that another task had already started is not a later call.
 
-The finished steps of the error's handler are named to the person who resumes the job. Their keys
-therefore don't count, unless the job has withdrawn an undo and so stated that it undid that work itself.
+The finished steps of the error's handler are named to the person who resumes the job. Their keys therefore don't
+count, unless the job has withdrawn an undo and so stated that it undid that work itself.
 """
 
 from __future__ import annotations

@@ -82,8 +82,8 @@ class Divergences:
 
 
 def log_reports(job: Job, reports: Sequence[Report]) -> None:
+    message = "Job %s (%s) needs attention. %s"
     for report in reports:
-        message = "Job %s (%s) needs attention. %s"
         worker_log.warning(message, job.id, job.kind, report.text, extra=job_log_fields(job))
 
 

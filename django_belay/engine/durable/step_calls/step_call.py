@@ -41,7 +41,7 @@ from django_belay.records.reserved import RETRY, STARTED
 from django_belay.records.step_history import Header, join_path
 from django_belay.records.step_limits import StepLimit
 
-# Before Python 3.13, released versions count the task of a rate-limited step as ``run_async``, whatever its arguments.
+# Before Python 3.13, step histories count the task of a rate-limited step as ``run_async``, whatever its arguments.
 _LIMITS_HIDE_ARGUMENTS = sys.version_info < (3, 13)
 
 

@@ -97,7 +97,7 @@ def find_turn_holder(txn: Transaction, job_id: int) -> int | None:
 
 
 def resettle(txn: Transaction) -> int:
-    """Advance the lines that a cleanup, an import or an older journal owner has left behind."""
+    """Advance the lines that a cleanup, an import or an earlier release has left behind."""
     sweep_index = txn.memory.sweep_index
     for row in [txn.indexes.held[job_id] for job_id in sorted(sweep_index.debounced)]:
         if row["unique_mode"] is None:
