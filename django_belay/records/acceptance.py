@@ -13,10 +13,15 @@ from django_belay.records.reserved import ACCEPTED
 from django_belay.records.unfreezing import has_mismatch, has_needed_review
 
 #: A job would repeat a finished call after a difference that starts with the first text or ends with the second.
+#: Frozen jobs have these texts in their errors, so never reword them.
 WAITED_IN_TRANSACTION: Final = "It waited inside atomic()"
 REPLACED_CALL: Final = "where an earlier run made a different call."
 
 _ERROR_TYPE: Final = "django_belay.exceptions.ReplayDiverged"
+
+
+def describe_reused_name(name: str) -> str:
+    return f"It used the step name {name!r} twice in one run, and got the first step's result."
 
 
 def name_record(difference: str) -> str:

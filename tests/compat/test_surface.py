@@ -49,6 +49,7 @@ UNDOCUMENTED = (
     "Controlled.blocked",
     "Controlled.missing",
     "Controlled.refused",
+    "Controlled.undone",
     "JobOptions.*",
     "django_belay.contrib.celery:*",
     "django_belay.contrib.health:count_workers",

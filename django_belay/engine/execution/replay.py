@@ -53,6 +53,7 @@ from django_belay.exceptions import (
     StorageError,
 )
 from django_belay.inputs import encode_result
+from django_belay.records import acceptance
 from django_belay.records.compensations import get_recorded, get_step_name
 from django_belay.records.replacement import find_original_id
 from django_belay.records.reserved import (
@@ -209,8 +210,7 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps, storage: Storage) -> 
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = _list_unread(job, history, result.blocked, storage)
     if any(name.startswith(ACCEPTED) for name in history.steps):
-        # These would describe the accepted divergence again.
-        result.unread, result.repeated = [], []
+        _omit_accepted(result, history)
     result.divergences = list(steps.divergences.found)
     result.difference = steps.divergences.difference or result.difference
     # @step calls check their own order, and can overlap even in a synchronous job. A step that has raised is recorded
@@ -224,6 +224,17 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps, storage: Storage) -> 
     )
     if result.ending == "done" and job.state == "succeeded":
         result.matches = envelope.decode_or_opaque(job.result) == result.value
+
+
+def _omit_accepted(result: Replay, history: History) -> None:
+    """Remove the findings that would describe an accepted divergence again."""
+    result.repeated = [
+        name
+        for name in result.repeated
+        if acceptance.name_record(acceptance.describe_reused_name(name)) not in history.steps
+    ]
+    if result.blocked is None or result.blocked.on != "step":  # A new step may be an unread one, renamed.
+        result.unread = []
 
 
 def _list_unread(job: Job, history: History, blocked: Blocked | None, storage: Storage) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 from django_belay.contract.actions import Action
 from django_belay.contract.state import State
-from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_REASON, UNDONE_REASON, describe_undone
+from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_REASON, UNDONE_REASON
 
 ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "undone", "other"]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
@@ -70,11 +70,6 @@ class Controlled:
     def blocked(cls, job_id: int, state: State, *, holder_id: int) -> Controlled:
         """Return the result for a job whose unique key is held by the job ``holder_id``."""
         return cls(job_id=job_id, state=state, reason=f"{_REASONS['key_held']} {holder_id}")
-
-    @classmethod
-    def undone(cls, job_id: int, state: State) -> Controlled:
-        """Return the result for a job that cannot be retried because it has begun to undo its work."""
-        return cls(job_id=job_id, state=state, reason=describe_undone(job_id))
 
 
 class ControlStorage(Protocol):

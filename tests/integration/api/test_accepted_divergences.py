@@ -88,6 +88,25 @@ def test_release_check_passes_it_and_still_finds_a_mismatch():
     call_command("belay_replay", "--unfinished")
     deploy(lambda ctx, names: [do("other"), repeats_names(ctx, names)])
     assert "passed a different value" in handle.replay().difference
+    deploy(lambda ctx, names: main(ctx, ["renamed"]))
+    assert handle.replay().unread[0] == "same"
+
+
+def test_release_check_passes_a_step_that_the_job_may_skip():
+    def main(ctx, names):
+        if not done:
+            do("paid")
+        ctx.wait_signal("go" if Group.objects.exists() else "first")
+
+    handle = deploy(main).enqueue([])
+    drain()
+    Group.objects.create()
+    handle.signal("first")
+    run_until_frozen(handle)
+    handle.accept_divergence()
+    drain()
+    assert handle.refresh().state == "awaiting"
+    call_command("belay_replay", "--unfinished")
 
 
 def wrap_errors(context, call_next):

@@ -168,10 +168,7 @@ class StepRecords:
         marker = object()
         # setdefault() is atomic, so reuse by concurrent steps is detected too.
         if self._used.setdefault(name, marker) is not marker:
-            self.diverge(
-                f"It used the step name {name!r} twice in one run, and got the first step's result.",
-                "Give each step a unique name.",
-            )
+            self.diverge(acceptance.describe_reused_name(name), "Give each step a unique name.")
 
     def is_tracked(self, name: str) -> bool:
         return name in self._used
