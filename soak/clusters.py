@@ -11,7 +11,7 @@ from typing import Final, cast
 from django_belay.testing.embedded import Cluster, ClusterError, list_installations, start_cluster
 
 DEBIAN: Final = Path("/usr/lib/postgresql")
-#: ``.ci/run --full`` installs conda-forge's builds here.
+#: ``.ci/run --release`` installs conda-forge's builds here.
 CONDA: Final = Path(__file__).resolve().parent.parent / ".venv" / "postgresql"
 
 

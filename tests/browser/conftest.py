@@ -30,7 +30,7 @@ TIMEOUT_MS = 60_000
 #: Browser context options for a desktop, dark mode and a phone.
 DISPLAYS = ({}, {"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 800}})
 each_display = pytest.mark.parametrize(
-    "display", [pytest.param(one, marks=pytest.mark.full) if one else one for one in DISPLAYS]
+    "display", [pytest.param(one, marks=pytest.mark.release) if one else one for one in DISPLAYS]
 )
 
 

@@ -49,7 +49,6 @@ def test_batches_continue_automatically(tab: AdminTab, failed_ids: list[int]) ->
     assert {row.state for row in client.list_jobs(ids=failed_ids)} == {"ready"}
 
 
-@pytest.mark.full
 def test_select_all_retries_jobs_on_every_page(tab: AdminTab) -> None:
     ids = list(jobs.echo.enqueue_many([{"value": n} for n in range(60)]).ids)
     for job in claim(take=60):
@@ -65,7 +64,6 @@ def test_select_all_retries_jobs_on_every_page(tab: AdminTab) -> None:
     assert {row.state for row in client.list_jobs(ids=ids)} == {"ready"}
 
 
-@pytest.mark.full
 def test_batches_continue_manually_without_javascript(open_tab: Any, failed_ids: list[int]) -> None:
     tab = open_tab(java_script_enabled=False)
     page = tab.open("/admin/belay/job/")
@@ -87,7 +85,6 @@ def test_retry_from_job_page(tab: AdminTab, failed_ids: list[int]) -> None:
     assert page.url.endswith(f"/{failed_ids[0]}/change/")
 
 
-@pytest.mark.full
 def test_logout_interrupts_action(
     tab: AdminTab, failed_ids: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,7 +105,6 @@ def test_logout_interrupts_action(
     assert [row.state for row in client.list_jobs(ids=failed_ids)] == ["failed"] * 2 + ["ready"] * 3
 
 
-@pytest.mark.full
 def test_send_signal_to_waiting_job(tab: AdminTab) -> None:
     job = jobs.echo.enqueue(1)
     park("approval")
@@ -121,7 +117,6 @@ def test_send_signal_to_waiting_job(tab: AdminTab) -> None:
     assert job.refresh().state == "ready"
 
 
-@pytest.mark.full
 def test_pause_queue(tab: AdminTab) -> None:
     page = tab.open("/admin/belay/queue/")
     tab.assert_accessible()
@@ -134,7 +129,6 @@ def test_pause_queue(tab: AdminTab) -> None:
     assert queues.get("mail").is_paused
 
 
-@pytest.mark.full
 def test_double_click_runs_schedule_once(tab: AdminTab) -> None:
     schedules.put("digest", "@daily", jobs.plain, {"number": 1})
     page = tab.open("/admin/belay/cron/digest/change/")

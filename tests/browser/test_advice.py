@@ -42,7 +42,6 @@ def test_job_continues_after_its_compensations(tab):
     assert done == ["charge", "mark", "ship"]
 
 
-@pytest.mark.full
 def test_parent_is_retried_with_its_children(tab):
     page = open_job(tab, start(lambda ctx: ctx.call(child, "needed")))
     page.get_by_role("button", name="Retry with child jobs").click()
@@ -54,7 +53,6 @@ def test_parent_is_retried_with_its_children(tab):
     assert {handle.state for handle in client.list_jobs()} == {"succeeded"}
 
 
-@pytest.mark.full
 def test_fork_lists_its_repeats_before_it_starts(tab):
     page = open_job(tab, start(lambda ctx: [do("charge"), ctx.wait_signal("go")]))
     page.get_by_text("More actions").click()

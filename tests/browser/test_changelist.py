@@ -57,6 +57,7 @@ def mixed_jobs() -> None:
     wait_for_index()
 
 
+@pytest.mark.merge
 def test_filter_paginate_and_cancel_all(tab: AdminTab, many_jobs: None) -> None:
     page = tab.open("/admin/belay/job/")
     assert page.locator("#result_list").get_by_text("belay_testapp.echo").count() == 50
@@ -74,7 +75,6 @@ def test_filter_paginate_and_cancel_all(tab: AdminTab, many_jobs: None) -> None:
     assert Job.objects.cancelled().count() == 60
 
 
-@pytest.mark.full
 def test_date_filter_keeps_other_filters(tab: AdminTab, many_jobs: None) -> None:
     page = tab.open("/admin/belay/job/?state=failed")
     page.get_by_text("By enqueue time").click()
@@ -96,7 +96,6 @@ def test_job_list_is_accessible(
 
 
 @pytest.mark.parametrize("theme", ["django", "unfold"])
-@pytest.mark.full
 def test_fifteen_jobs_fit_on_a_laptop_screen(open_tab: Callable[..., AdminTab], theme: str) -> None:
     arguments = {"order_id": 4711, "address": "jane.doe@example.org", "note": "Leave it at the door. " * 3}
     new_job = NewJob(kind="shop.notifications.tasks.send_order_confirmation", queue="mail", input=arguments)
@@ -111,7 +110,6 @@ def test_fifteen_jobs_fit_on_a_laptop_screen(open_tab: Callable[..., AdminTab], 
         assert page.locator(".results").evaluate("table => table.scrollWidth <= table.clientWidth")
 
 
-@pytest.mark.full
 def test_checkboxes_do_not_overlap_jobs_in_rtl_layout(
     open_tab: Callable[..., AdminTab], mixed_jobs: None, settings: Any
 ) -> None:
@@ -121,7 +119,6 @@ def test_checkboxes_do_not_overlap_jobs_in_rtl_layout(
     assert box["x"] > job["x"] + job["width"]
 
 
-@pytest.mark.full
 def test_long_translated_times_do_not_overflow(tab: AdminTab, mixed_jobs: None, settings: Any) -> None:
     settings.LANGUAGE_CODE = "de"
     results = tab.open("/admin/belay/job/").locator("#changelist .results")

@@ -71,7 +71,6 @@ def test_job_page_works_without_javascript(open_tab: Any) -> None:
 
 
 @pytest.mark.parametrize("width", [1280, 390])
-@pytest.mark.full
 def test_long_names_do_not_overflow(open_tab: Any, width: int) -> None:
     name, now = "import" * 20, conf.clock().now()
     storage().insert_jobs([NewJob(kind=name, queue=name, workflow_id=name, wf_name=name)], now=now)
@@ -85,7 +84,6 @@ def test_long_names_do_not_overflow(open_tab: Any, width: int) -> None:
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
 
 
-@pytest.mark.full
 def test_root_job_is_visible_in_tall_graph(tab: AdminTab) -> None:
     parent = jobs.echo.enqueue(1)
     children = [NewJob(kind="k", parent_id=parent.id) for _ in range(40)]
@@ -98,7 +96,6 @@ def test_root_job_is_visible_in_tall_graph(tab: AdminTab) -> None:
     assert first.evaluate(below) < 0
 
 
-@pytest.mark.full
 def test_graph_labels_stay_inside_nodes_in_rtl_layout(tab: AdminTab, settings: Any) -> None:
     settings.LANGUAGE_CODE = "he"
     job = jobs.echo.enqueue(1)
@@ -108,7 +105,6 @@ def test_graph_labels_stay_inside_nodes_in_rtl_layout(tab: AdminTab, settings: A
     assert box.evaluate(inside) > 0
 
 
-@pytest.mark.full
 def test_bidirectional_name_is_not_split(tab: AdminTab) -> None:
     name, now = "world שלום", conf.clock().now()
     (job,) = storage().insert_jobs([NewJob(kind="k", workflow_id=name, wf_name="שלום a")], now=now)

@@ -42,7 +42,6 @@ def test_retry_only_the_smtp_failures_without_javascript(open_tab: Callable[...,
     assert {job.pk for job in Job.objects.ready()} == smtp
 
 
-@pytest.mark.full
 def test_eight_groups_fit_on_a_laptop_and_are_dismissed_together(open_tab: Callable[..., AdminTab]) -> None:
     for number in range(12):
         insert(kind=f"shop.billing.tasks.send_invoice_{number}")

@@ -59,7 +59,6 @@ def test_yesterdays_spend_is_one_click_from_the_overview(tab: AdminTab) -> None:
     assert "$6.00" in row
 
 
-@pytest.mark.full
 def test_page_is_accessible_and_fits_every_display(open_tab: Callable[..., AdminTab]) -> None:
     for display in DISPLAYS:
         tab = open_tab(**display)

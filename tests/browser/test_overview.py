@@ -81,7 +81,6 @@ def test_overview_works_without_javascript(open_tab: Callable[..., AdminTab]) ->
     page.get_by_text("belay_testapp.echo").first.wait_for()
 
 
-@pytest.mark.full
 def test_overview_is_accessible(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
     # The clock is frozen so that heartbeats and leases don't expire on a slow machine.
     create_activity(belay_clock.now())
@@ -130,7 +129,6 @@ def test_limits_are_not_cut_off(belay_clock: SimClock, open_tab: Callable[..., A
     tab.assert_accessible()
 
 
-@pytest.mark.full
 def test_limits_fit_in_the_manuals_picture(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
     create_demo(belay_clock)
     page = open_tab(viewport={"width": 1280, "height": 900}).open("/admin/belay/overview/")

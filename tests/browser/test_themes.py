@@ -19,7 +19,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize("theme", ["unfold", "jazzmin"])
-@pytest.mark.full
 def test_find_and_cancel_jobs(
     open_tab: Callable[..., AdminTab], monkeypatch: pytest.MonkeyPatch, theme: str
 ) -> None:
@@ -67,7 +66,6 @@ UNREADABLE = """buttons => {
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.full
 def test_buttons_are_readable_under_grappelli(open_tab, belay_clock, scheme):
     ids = create_demo(belay_clock)
     with use_theme("grappelli"):

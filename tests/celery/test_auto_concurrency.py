@@ -8,6 +8,8 @@ from celery.utils import sysinfo
 
 from django_belay.contrib.celery.routing import get_concurrency
 
+pytestmark = pytest.mark.merge
+
 HOST, ALLOWED = 64, 8
 
 

@@ -28,6 +28,7 @@ def random_field(rng, low, high):
     return rng.choice(["*", item(), f"{item()},{item()}", rng.sample(range(low, high + 1), 3)])
 
 
+@pytest.mark.merge
 @pytest.mark.parametrize("zone", [None, "Asia/Kathmandu", "America/New_York"])
 def test_crontab_fires_at_the_same_times_as_in_celery(zone):
     app = celery.Celery(broker="memory://", set_as_current=False)
@@ -50,6 +51,7 @@ def test_crontab_fires_at_the_same_times_as_in_celery(zone):
     assert compared > 600
 
 
+@pytest.mark.merge
 @pytest.mark.parametrize(
     ("fields", "expression"),
     [
@@ -147,7 +149,6 @@ def test_entries_are_listed_and_problems_are_reported(project):
 
 
 @both_storages
-@pytest.mark.full
 def test_two_workers_fire_each_slot_once_across_a_kill(project):
     create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")', LEASE_TTL=15)
     first = project.start_worker("-v2")

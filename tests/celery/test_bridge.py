@@ -37,7 +37,6 @@ def test_rollback_enqueues_nothing(project):
     assert summary(project) == [("add", "ready", 0)]
 
 
-@pytest.mark.full
 def test_task_sent_while_another_thread_sends_the_first_one_is_enqueued(project):
     create(project, settings="CELERY_TASK_PUBLISH_RETRY = False")
     sent = call(
@@ -64,7 +63,6 @@ def test_task_sent_while_another_thread_sends_the_first_one_is_enqueued(project)
 
 
 @both_storages
-@pytest.mark.full
 def test_chord_completes_through_a_killed_worker(project):
     tasks = """
         @app.task
@@ -91,7 +89,6 @@ def test_chord_completes_through_a_killed_worker(project):
     assert sorted(project.notes()) == ["part 0", "part 1", "part 1", "part 2", "part 2", "total"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("rerun", "ordinary"), [(None, "failed"), (True, "succeeded")])
 def test_task_that_a_shutdown_interrupts_reruns_only_if_it_may(project, rerun, ordinary):
     tasks = """
@@ -163,7 +160,6 @@ def test_only_acks_late_tasks_rerun_after_a_crash_and_they_keep_their_steps(proj
     assert output.split() == ["5", "FAILURE", "SUCCESS"]
 
 
-@pytest.mark.full
 def test_rerun_does_not_repeat_the_rest_of_a_chain(project):
     tasks = """
         @signals.task_success.connect
@@ -236,7 +232,6 @@ def test_process_is_reused_until_it_reaches_its_task_limit(project):
     assert pids[0] != pids[4]
 
 
-@pytest.mark.full
 def test_queues_of_tasks_and_periodic_tasks_have_celerys_concurrency(project):
     settings = """
         CELERY_WORKER_CONCURRENCY = 3
@@ -247,7 +242,6 @@ def test_queues_of_tasks_and_periodic_tasks_have_celerys_concurrency(project):
     assert "celery (concurrency 7), default (concurrency 10)" in project.work("--concurrency", "7")
 
 
-@pytest.mark.full
 def test_celery_queue_named_default_keeps_its_concurrency(project):
     create(project, settings="CELERY_WORKER_CONCURRENCY = 1; CELERY_TASK_DEFAULT_QUEUE = 'default'")
     log = project.work()
@@ -255,7 +249,6 @@ def test_celery_queue_named_default_keeps_its_concurrency(project):
     assert "running jobs get 3600 s to finish" in log
 
 
-@pytest.mark.full
 def test_failed_task_does_not_run_again_if_its_ack_is_lost(project):
     tasks = """
         import logging
@@ -278,7 +271,6 @@ def test_failed_task_does_not_run_again_if_its_ack_is_lost(project):
     assert project.notes() == ["ran"]
 
 
-@pytest.mark.full
 def test_results_that_celery_would_discard_cause_no_errors(project):
     tasks = """
         @app.task(bind=True)
@@ -298,7 +290,6 @@ def test_results_that_celery_would_discard_cause_no_errors(project):
     assert call(project, code).startswith("None\n<object object at ")
 
 
-@pytest.mark.full
 def test_worker_log(project):
     tasks = """
         from celery.utils.log import get_task_logger
@@ -406,7 +397,6 @@ def test_admin_shows_the_name_arguments_and_traceback(project):
         assert text not in page
 
 
-@pytest.mark.full
 def test_task_can_be_sent_and_awaited_in_an_event_loop(project):
     create(project)
     project.start_worker()
@@ -509,7 +499,6 @@ def test_check_names_each_option_that_is_not_honored(project):
     assert summary(project) == [("add", "ready", 0)]
 
 
-@pytest.mark.full
 def test_check_accepts_settings_that_ask_for_what_the_bridge_does(project):
     met = {  # Each setting has a value that the bridge meets, and one that it does not.
         "worker_hijack_root_logger": (False, True),
@@ -536,7 +525,6 @@ CELERY_TASK_ROUTES = {"shop.tasks.add": {"queue": "maths"}}
     assert check(1) == met.keys() - {"worker_hijack_root_logger"}  # A default is never reported.
 
 
-@pytest.mark.full
 def test_task_module_that_cannot_be_imported_stops_only_the_worker(project):
     create(project, "import missing_dependency")
     assert "belay.W018" in project.manage("check").stderr
@@ -579,7 +567,6 @@ def test_selected_tasks_mix_with_tasks_on_the_broker(project, redis_url):
         ]
 
 
-@pytest.mark.full
 def test_celery_worker_can_empty_the_broker_after_the_switch(project, redis_url):
     create(project, settings=f"CELERY_BROKER_URL = {redis_url!r}; CELERY_TASK_DEFAULT_QUEUE = 'old'")
     project.write("before.py", "from settings import *\nBELAY = {}")
@@ -618,7 +605,6 @@ def test_django_celery_results_keeps_working(project):
     assert call(project, code).split() == ["10", "FAILURE", "SUCCESS", "SUCCESS", "SUCCESS"]
 
 
-@pytest.mark.full
 def test_django_celery_email_runs_unchanged(project):
     """The app retries each message of a batch separately, with ``retry(throw=False)``."""
     settings = """
@@ -692,7 +678,6 @@ def test_locked_task_is_sent_once_when_its_transaction_ends(project, redis_url):
 
 
 @both_storages
-@pytest.mark.full
 def test_task_is_sent_from_a_failed_transaction(project):
     create(project)
     project.write(
@@ -728,7 +713,6 @@ def test_task_is_sent_from_a_failed_transaction(project):
 
 
 @both_storages
-@pytest.mark.full
 def test_task_carries_seven_megabytes(project):
     tasks = """
         @app.task(bind=True)
@@ -787,7 +771,6 @@ def test_health_checks_see_a_worker_only_once_it_runs(project):
 
 
 @pytest.mark.parametrize("backend", ["own", "redis", "django-db"])
-@pytest.mark.full
 def test_cancelling_revokes_the_task_and_fails_its_chord(project, redis_url, backend):
     url = {"own": None, "redis": redis_url}.get(backend, backend)
     tasks = """
@@ -820,7 +803,6 @@ def test_cancelling_revokes_the_task_and_fails_its_chord(project, redis_url, bac
         assert text not in shown
 
 
-@pytest.mark.full
 def test_cancelling_chord_unlock_fails_the_chord(project):
     create(project)
     code = """
@@ -832,7 +814,6 @@ def test_cancelling_chord_unlock_fails_the_chord(project):
     assert call(project, code) == "FAILURE"
 
 
-@pytest.mark.full
 def test_cancelled_task_is_revoked_although_its_worker_dies(project, redis_url):
     tasks = """
         @app.task

@@ -71,7 +71,7 @@ def test_purge_cancels_only_due_tasks_and_needs_no_broker(project):
     assert [state for _, state, _ in summary(project)] == ["cancelled", "cancelled", "ready", "ready"]
 
 
-@pytest.mark.parametrize("broker", ["redis", pytest.param("memory", marks=pytest.mark.full)])
+@pytest.mark.parametrize("broker", ["redis", "memory"])
 def test_connections_count_and_purge_jobs_together_with_messages(project, redis_url, broker):
     url = redis_url if broker == "redis" else "memory://"
     settings = f"CELERY_BROKER_URL = {url!r}; CELERY_TASK_DEFAULT_QUEUE = 'counted'"

@@ -56,7 +56,6 @@ def save_in_admin(project, page, **data):
     return project.python(SAVE_IN_ADMIN.format(page=page, data=data))
 
 
-@pytest.mark.full
 def test_task_from_the_admin_fires_follows_an_edit_and_stops_across_a_kill(project):
     project.write("urls.py", URLS)
     code = (

@@ -145,6 +145,7 @@ def test_periodic_tasks_are_imported_once(project):
     assert second["clocked"].startswith("skipped: It is already enqueued")
 
 
+@pytest.mark.merge
 @pytest.mark.parametrize(("beat", "message"), [(None, '"APP"'), (False, '"BEAT"'), (True, "INSTALLED_APPS")])
 def test_missing_setup_is_reported(monkeypatch, beat, message):
     bridge = None if beat is None else SimpleNamespace(settings=SimpleNamespace(beat=beat))

@@ -23,6 +23,7 @@ def make_limits():
     return make
 
 
+@pytest.mark.merge
 @pytest.mark.parametrize("case", ["--max-rss", "worker_max_memory_per_child", "before running any task"])
 def test_process_is_replaced_once_it_has_grown(make_limits, caplog, case):
     near = psutil.Process().memory_info().rss + 16 * MIB

@@ -56,7 +56,6 @@ def sweep_until(project, condition):
     return log.read_text()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("app", "has_mailers"), [("post_office", False), ("djcelery_email", False), ("post_office", True)]
 )
@@ -89,7 +88,6 @@ def test_alert_about_missing_workers(project, smtp, app, has_mailers):
     assert "no workers are running" in smtp.subjects[0]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "change",
     [

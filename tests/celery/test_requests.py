@@ -16,6 +16,8 @@ from tests.celery.bridge_helpers import call, create
 from tests.celery.conftest import running
 from tests.projects.project import temporary_project
 
+pytestmark = pytest.mark.merge
+
 redis = pytest.importorskip("redis")
 pytest.importorskip("gunicorn")
 
@@ -178,7 +180,9 @@ def view(tmp_path_factory, postgres_server, redis_url):
     return reports[0]["results"], growth
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    "way", [pytest.param(way, marks=() if way == "sync_job" else pytest.mark.release) for way in WAYS]
+)
 def test_job_agrees_with_a_view(view, way, tmp_path, postgres_server, redis_url):
     (expected, allowed), (run, measure) = view, WAYS[way]
     isolation = "process" if way == "task_in_process" else "thread"

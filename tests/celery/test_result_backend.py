@@ -9,6 +9,8 @@ celery = pytest.importorskip("celery")
 from django_belay.contrib.celery import _compat  # noqa: E402
 from django_belay.contrib.celery.bridge import RESULT_BACKEND  # noqa: E402
 
+pytestmark = pytest.mark.merge
+
 
 def make_app(url, is_thread_safe):
     app = celery.Celery(set_as_current=False, fixups=[], broker="memory://", backend=url)

@@ -6,8 +6,6 @@ import pytest
 
 from tests.celery.bridge_helpers import call, create, summary
 
-pytestmark = pytest.mark.slow
-
 TASKS = """
     from django_belay import job
 
@@ -68,7 +66,6 @@ def test_task_without_room_is_left_for_another_worker_and_stops_no_other_queue(p
     assert summary(project)[0] == ("export", "running", 1)
 
 
-@pytest.mark.full
 def test_job_in_a_thread_passes_a_task_without_room(project, busy_site):
     create(
         project,
@@ -85,7 +82,6 @@ def test_job_in_a_thread_passes_a_task_without_room(project, busy_site):
     assert project.notes() == ["export", "light"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("wait", "settings"),
     [
@@ -119,7 +115,6 @@ def test_task_gets_a_result_from_its_own_queue(project, busy_site, wait, setting
     assert project.notes() == ["child", "parent"]
 
 
-@pytest.mark.full
 def test_only_one_process_runs_tasks_on_a_nearly_full_server(project, busy_site):
     tasks = """
     @app.task

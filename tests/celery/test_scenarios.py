@@ -11,6 +11,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.merge
+
 #: Scenarios that need a process per task, and so do not apply to thread isolation.
 NEED_A_PROCESS = {
     "chord_with_killed_header",
@@ -362,7 +364,7 @@ def expected(target, name):
 def on(*targets):
     """Parametrize a test by target. With --dist=loadgroup, a target's tests share one process and worker."""
     # The run on Celery itself checks only the expected values, and the journal's is a repeat.
-    marks = {"celery": [pytest.mark.full], "postgres": [], "journal": [pytest.mark.full]}
+    marks = {"celery": [pytest.mark.release], "postgres": [], "journal": [pytest.mark.release]}
     params = [pytest.param(one, marks=[pytest.mark.xdist_group(one), *marks[one]]) for one in targets]
     return pytest.mark.parametrize("target", params, indirect=True, scope="module")
 

@@ -1,12 +1,9 @@
 """What a worker process does for the processes of its tasks."""
 
-import pytest
-
 from tests.celery.bridge_helpers import call, create, skip_backoff, summary
 from tests.celery.worker_helpers import start_backlog
 
 
-@pytest.mark.slow
 def test_only_a_task_with_steps_opens_a_storage_connection(project):
     tasks = """
         from django_belay import step

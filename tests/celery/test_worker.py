@@ -173,7 +173,6 @@ def test_replacement_process_runs_the_tasks_that_it_has_loaded(project):
     assert project.notes() == ["first", "second"]
 
 
-@pytest.mark.full
 def test_replacement_process_does_not_exceed_the_concurrency(project):
     create(project, "@app.task\ndef slow():\n    note('start'), time.sleep(1.5), note('end')\n")
     call(project, "for _ in range(5): slow.delay()")
@@ -204,7 +203,8 @@ def test_idle_processes_exit_except_one(project):
     assert project.notes()[-1] in project.notes()[:3]
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--preload",), marks=pytest.mark.full)])
+@pytest.mark.merge
+@pytest.mark.parametrize("options", [(), pytest.param(("--preload",), marks=pytest.mark.release)])
 def test_replaced_task_process_keeps_inherited_files_and_delivers_its_logs(project, options):
     tasks = """
         import atexit, logging.handlers, queue, tempfile
@@ -238,6 +238,7 @@ def test_replaced_task_process_keeps_inherited_files_and_delivers_its_logs(proje
     project.until(lambda: set(project.path.glob("made-*")) == before)
 
 
+@pytest.mark.merge
 def test_task_process_flushes_sentry_and_opentelemetry(project):
     create(project, dedent(TELEMETRY) + "work = app.task(work)", "CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
     call(project, "work.delay('a'); work.delay('b')")
@@ -247,7 +248,7 @@ def test_task_process_flushes_sentry_and_opentelemetry(project):
     assert {text: output.count(text) for text in expected} == expected
 
 
-@pytest.mark.parametrize("has_setup_receiver", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("has_setup_receiver", [False, True])
 def test_logging_signals_keep_the_handlers_of_django(project, has_setup_receiver):
     tasks = f"""
         from celery.utils.log import get_task_logger
@@ -298,9 +299,9 @@ LOG_FILE = """
     ("isolation", "change", "level"),
     [
         ("thread", "CELERY_WORKER_REDIRECT_STDOUTS_LEVEL = 'INFO'", "INFO"),
-        pytest.param("process", "", "WARNING", marks=pytest.mark.full),
-        pytest.param("thread", "CELERY_WORKER_REDIRECT_STDOUTS = False", None, marks=pytest.mark.full),
-        pytest.param("thread", "handler['level'] = 'ERROR'", None, marks=pytest.mark.full),
+        ("process", "", "WARNING"),
+        ("thread", "CELERY_WORKER_REDIRECT_STDOUTS = False", None),
+        ("thread", "handler['level'] = 'ERROR'", None),
     ],
 )
 def test_output_of_tasks_is_redirected(project, isolation, change, level):
@@ -315,7 +316,7 @@ def test_output_of_tasks_is_redirected(project, isolation, change, level):
     assert not any("belay.W019" in line for line in printed)
 
 
-@pytest.mark.parametrize("flags", [["--queue=celery"], pytest.param(["--preload"], marks=pytest.mark.full)])
+@pytest.mark.parametrize("flags", [["--queue=celery"], ["--preload"]])
 def test_queue_that_a_receiver_adds_is_served(project, flags):
     tasks = """
         @signals.celeryd_after_setup.connect
@@ -347,7 +348,6 @@ def test_unsupported_command_raises_only_if_it_needs_a_reply(project):
     assert call(project, code).splitlines() == ["None None", "forget_prices rate_limit"]
 
 
-@pytest.mark.full
 def test_slow_fork_costs_no_attempt(project):
     tasks = """
         from django_belay import job
@@ -371,7 +371,6 @@ def test_slow_fork_costs_no_attempt(project):
     assert project.notes().count("plain") == 1
 
 
-@pytest.mark.full
 def test_process_that_never_finishes_starting_is_replaced(project):
     tasks = """
         from celery import signals
@@ -391,7 +390,6 @@ def test_process_that_never_finishes_starting_is_replaced(project):
     assert summary(project) == [("add", "succeeded", 1)]
 
 
-@pytest.mark.full
 def test_retries_and_declared_errors_are_expected(project):
     settings = """
         import sys
@@ -447,7 +445,6 @@ def test_celerys_test_worker_runs_tasks_without_the_broker(project):
     assert summary(project) == [("add", "ready", 0)] * 2
 
 
-@pytest.mark.slow
 def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
     start_backlog(project, short_s=2)
     # The job keeps the time of its first claim.
@@ -460,8 +457,6 @@ def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
     assert summary(project) == [("work", "succeeded", 1)] * 5
 
 
-@pytest.mark.slow
-@pytest.mark.full
 def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
     free_the_slot_during_the_release = """
         from pathlib import Path
@@ -481,8 +476,6 @@ def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
     assert project.notes() == list("01234")
 
 
-@pytest.mark.slow
-@pytest.mark.full
 def test_task_claimed_ahead_runs_once_after_a_crash(project):
     worker = start_backlog(project, short_s=600)
     project.until(

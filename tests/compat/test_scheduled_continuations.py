@@ -7,6 +7,8 @@ import pytest
 from tests.compat.previous import run
 from tests.prerequisites import ROOT
 
+pytestmark = pytest.mark.release
+
 JOBS = """
     import json
     from django_belay import schedules, step

@@ -218,14 +218,23 @@ REPORT_OUTBOX = """
 """
 
 
-@pytest.mark.parametrize("release", scenario.RELEASES, ids=lambda path: path.name)
+def list_releases():
+    """Return the recorded releases. Only the first and the previous one resume for a merge."""
+    ends = ("0d41ca8", scenario.PREVIOUS_RELEASE)
+    return [
+        pytest.param(path, id=path.name, marks=() if path.name in ends else pytest.mark.release)
+        for path in scenario.RELEASES
+    ]
+
+
+@pytest.mark.parametrize("release", list_releases())
 @pytest.mark.parametrize(
     ("name", "storage"),
     [
         ("postgres.sql", "postgres"),
         ("journal.tar.gz", "journal"),
-        ("export.belay", "postgres"),
-        pytest.param("export.belay", "journal", marks=pytest.mark.full),
+        pytest.param("export.belay", "postgres", marks=pytest.mark.release),
+        pytest.param("export.belay", "journal", marks=pytest.mark.release),
     ],
 )
 def test_unfinished_jobs_resume(project, release, name):

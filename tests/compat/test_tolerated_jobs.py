@@ -4,6 +4,8 @@ import pytest
 
 from tests.compat.previous import run
 
+pytestmark = pytest.mark.release
+
 MODELS = """
     from django.db import models
 

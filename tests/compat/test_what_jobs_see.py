@@ -157,8 +157,10 @@ def get_notes(project):
     return notes
 
 
-@pytest.mark.parametrize("storage", ["journal", "postgres"])
-@pytest.mark.parametrize("is_moved", [False, True], ids=["stays", "moves"])
+@pytest.mark.parametrize("storage", ["journal", pytest.param("postgres", marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "is_moved", [False, pytest.param(True, marks=pytest.mark.release)], ids=["stays", "moves"]
+)
 def test_started_job_finishes_with_what_it_saw(project, old_source, storage, is_moved):
     create(project)
     others = (
@@ -179,6 +181,7 @@ def test_started_job_finishes_with_what_it_saw(project, old_source, storage, is_
     assert list(notes.values()) == [order] * 9
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["journal"])
 def test_job_that_was_only_enqueued_follows_the_current_rules(project, old_source):
     create(project)
@@ -192,6 +195,7 @@ def test_job_that_was_only_enqueued_follows_the_current_rules(project, old_sourc
     assert list(notes.values()) == [["bo", "alice", "carmen"]] * 9
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["journal"])
 def test_continuations_keep_the_order_that_their_series_began_with(project, old_source):
     create(project)
@@ -209,6 +213,7 @@ def test_continuations_keep_the_order_that_their_series_began_with(project, old_
     assert notes == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["postgres"])
 def test_prefix_that_a_receiver_sets_is_kept(project, old_source):
     create(project)

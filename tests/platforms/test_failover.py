@@ -33,7 +33,6 @@ def pair() -> Iterator[tuple[Cluster, Standby]]:
     primary.stop()
 
 
-@pytest.mark.full
 def test_workers_switch_to_promoted_standby(
     pgbouncer_path: str, pair: tuple[Cluster, Standby], tmp_path: Path
 ) -> None:

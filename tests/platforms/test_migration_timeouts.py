@@ -87,7 +87,6 @@ def test_index_build_outlasts_the_timeouts(
 
 
 @pytest.mark.parametrize("client", ["pooled"], indirect=True)
-@pytest.mark.full
 def test_table_change_outlasts_the_timeouts(
     admin: Connection, blocker: Connection, client: Connection
 ) -> None:

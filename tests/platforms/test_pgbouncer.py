@@ -17,6 +17,7 @@ NOT_PREPARED = "Prepared statements are disabled because a connection pooler was
 NOT_LISTENING = "The connection goes through a pooler, which may not deliver notifications."
 
 
+@pytest.mark.merge
 def test_pooler_is_detected_with_default_settings(scenario: Scenario, bouncer: Bouncer) -> None:
     through = bouncer.dsn(scenario.dsn)
     assert "up to date" in scenario.run("django", "belay_migrate", through=through)
@@ -43,7 +44,6 @@ def test_listen_dsn_bypasses_pooler(scenario: Scenario, bouncer: Bouncer) -> Non
     assert NOT_LISTENING not in worker.log
 
 
-@pytest.mark.full
 def test_prepared_statements_work_through_pooler(
     pgbouncer_path: str, scenario: Scenario, bouncer: Bouncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,7 +72,6 @@ def test_storage_calls_in_a_transaction_survive_its_rollback(
     assert query(scenario, "SELECT sum(count) FROM belay_rate") == [(3 * 5 + 2,)]
 
 
-@pytest.mark.full
 def test_transactions_of_several_workers_leave_a_connection_for_renewals(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -91,7 +90,6 @@ def test_transactions_of_several_workers_leave_a_connection_for_renewals(
     assert_first_attempts_succeed(scenario)
 
 
-@pytest.mark.full
 def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -111,7 +109,6 @@ def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
     assert_first_attempts_succeed(scenario)
 
 
-@pytest.mark.full
 def test_transactions_leave_room_if_the_role_may_not_read_the_statistics_views(
     pgbouncer_path: str, cluster: Cluster, scenario: Scenario, tmp_path: Path
 ) -> None:
@@ -131,7 +128,6 @@ def test_transactions_leave_room_if_the_role_may_not_read_the_statistics_views(
         assert_first_attempts_succeed(scenario)
 
 
-@pytest.mark.full
 def test_job_continues_when_clients_that_wait_for_its_lock_fill_the_pool(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -170,7 +166,6 @@ def test_migrations_do_not_exhaust_the_pool(
     assert applied == ["own index belay_x_jobs_retrying_idx"]
 
 
-@pytest.mark.full
 def test_async_job_with_the_only_connection_does_not_queue_behind_other_jobs(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:

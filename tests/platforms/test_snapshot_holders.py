@@ -16,7 +16,6 @@ from django_belay.testing.embedded import Cluster, start_cluster
 from soak.clusters import start_standby
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.full
 HOLD = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"
 
 

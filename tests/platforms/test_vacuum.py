@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
-import pytest
 
 from django_belay.storage.postgres.bookmark import mark_params
 from django_belay.storage.postgres.statements import statement
@@ -15,7 +14,6 @@ from tests.platforms.scenario import Scenario
 DEAD_ROWS = 20_000
 
 
-@pytest.mark.full
 def test_claim_cost_is_bounded_while_vacuum_is_blocked(scenario: Scenario) -> None:
     with scenario.connect() as old, scenario.connect() as connection:
         old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

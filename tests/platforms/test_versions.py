@@ -35,7 +35,6 @@ def older(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     cluster.stop()
 
 
-@pytest.mark.full
 def test_worker_and_storage_on_older_version(older: Cluster, tmp_path: Path) -> None:
     with create_scenario(older.dsn, tmp_path, "scenario") as scenario:
         scenario.start_worker()

@@ -17,7 +17,7 @@ from tests.prerequisites import ROOT
 from tests.projects import forking
 
 both_storages = pytest.mark.parametrize(
-    "storage", ["postgres", pytest.param("journal", marks=pytest.mark.full)]
+    "storage", ["postgres", pytest.param("journal", marks=pytest.mark.release)]
 )
 
 SETTINGS = """\

@@ -11,8 +11,6 @@ import pytest
 
 from tests.prerequisites import PROGRAMS, ROOT, missing_tool
 
-pytestmark = pytest.mark.full
-
 OUTCOMES = ("finished", "told what repeats", "code must change")
 
 

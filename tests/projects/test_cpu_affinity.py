@@ -39,7 +39,7 @@ JOBS = """
 """
 
 
-@pytest.mark.parametrize("options", [["--preload"], pytest.param([], marks=pytest.mark.full)])
+@pytest.mark.parametrize("options", [["--preload"], []])
 def test_only_queries_are_bound(project, options):
     project.create(JOBS)
     project.python("threaded.enqueue(); isolated.enqueue()")

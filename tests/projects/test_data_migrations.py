@@ -46,14 +46,13 @@ def migrate(project, *arguments):
 
 
 @both_storages
-@pytest.mark.parametrize("arguments", [(), pytest.param(("accounts",), marks=pytest.mark.full)])
+@pytest.mark.parametrize("arguments", [(), ("accounts",)])
 def test_migrate(project, arguments):
     create(project)
     migrate(project, *arguments)
     assert [job["state"] for job in project.jobs()] == ["ready"] * 2
 
 
-@pytest.mark.full
 def test_nested_operation_outside_a_transaction(project):
     operation = "migrations.SeparateDatabaseAndState([migrations.RunPython(enqueue)])"
     create(project, atomic=False, operation=operation)
@@ -62,7 +61,6 @@ def test_nested_operation_outside_a_transaction(project):
 
 
 @both_storages
-@pytest.mark.full
 def test_test_database(project):
     create(project)
     tests = "from django.test import TestCase\nclass Tests(TestCase):\n    def test_nothing(self): ..."

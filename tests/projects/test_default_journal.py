@@ -73,7 +73,6 @@ def test_old_jobs_wait_for_a_decision(sqlite):
     assert "journal" not in recreate(sqlite)
 
 
-@pytest.mark.full
 def test_running_worker_keeps_old_jobs_from_the_new_database(sqlite):
     sqlite.python("late.enqueue(); touch.using(queue='other').enqueue('old')")
     sqlite.start_worker("--queue", "default")
@@ -126,7 +125,6 @@ def test_journal_follows_its_database(sqlite, tmp_path_factory):
 
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
-@pytest.mark.full
 def test_flush_names_a_command_that_cancels_unfinished_jobs(project):
     project.create(JOBS, SETTINGS)
     project.python("touch.enqueue('old')")
@@ -135,7 +133,6 @@ def test_flush_names_a_command_that_cancels_unfinished_jobs(project):
     assert "not flushed" not in project.manage("flush", "--noinput").stderr
 
 
-@pytest.mark.full
 def test_check_reports_jobs_left_behind_by_a_move_to_postgresql(project):
     def is_reported():
         project.create(JOBS, SETTINGS, migrate=False)
@@ -155,7 +152,6 @@ def test_check_reports_jobs_left_behind_by_a_move_to_postgresql(project):
     assert is_reported()
 
 
-@pytest.mark.full
 def test_hint_moves_jobs_left_behind_while_postgresql_is_in_use(project):
     project.create(JOBS, SETTINGS + SQLITE)
     project.python("touch.enqueue('old')")

@@ -76,7 +76,6 @@ def test_changes_apply_after_a_syntax_error_and_kill_leaves_nothing(project):
     project.until(lambda: not list_processes(project))
 
 
-@pytest.mark.full
 def test_port_in_use_stops_the_worker(project):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         command = start(project, str(taken.getsockname()[1]))

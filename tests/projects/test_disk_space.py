@@ -61,7 +61,6 @@ def set_free_mib(project, mib):
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-@pytest.mark.full
 def test_jobs_wait_out_a_full_disk(project):
     set_free_mib(project, 1000)
     queues = {"default": 9, "chunks": 1}

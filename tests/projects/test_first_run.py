@@ -132,7 +132,6 @@ def test_both_test_runners_isolate_tests(stock):
     assert not list(stock.path.glob("*.belay"))
 
 
-@pytest.mark.full
 def test_first_migration_enqueues_to_the_default_journal(stock):
     migration = """
         from django.db import migrations

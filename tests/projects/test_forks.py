@@ -7,8 +7,9 @@ import pytest
 
 from tests.projects.forks_helpers import TELEMETRY
 
-full = pytest.mark.full
-with_and_without_preload = pytest.mark.parametrize("options", [pytest.param((), marks=full), ("--preload",)])
+with_and_without_preload = pytest.mark.parametrize(
+    "options", [pytest.param((), marks=pytest.mark.release), ("--preload",)]
+)
 
 JOBS = """
     @job(max_attempts=1)
@@ -31,9 +32,7 @@ def run(project, code, *options, **belay):
     return log
 
 
-@pytest.mark.parametrize(
-    "options", [(), ("--preload", "--max-jobs=1"), pytest.param(("--rerun-command",), marks=full)]
-)
+@pytest.mark.parametrize("options", [(), ("--preload", "--max-jobs=1"), ("--rerun-command",)])
 def test_only_the_process_that_made_a_thing_cleans_it_up(project, options):
     code = """
         import multiprocessing.util, tempfile, weakref
@@ -77,6 +76,7 @@ def test_only_the_process_that_made_a_thing_cleans_it_up(project, options):
     project.until(lambda: not list(project.path.glob("made-*")))
 
 
+@pytest.mark.merge
 @with_and_without_preload
 def test_exit_handler_from_import_time_sends_what_jobs_have_buffered(project, options):
     code = """
@@ -113,7 +113,7 @@ def test_fork_with_a_stuck_job_runs_its_exit_handlers(project):
 
 
 @with_and_without_preload
-@pytest.mark.parametrize("is_integrated", [False, pytest.param(True, marks=full)])
+@pytest.mark.parametrize("is_integrated", [False, True])
 def test_sentry_and_opentelemetry_are_flushed(project, options, is_integrated):
     middleware = ["django_belay.contrib.opentelemetry.trace"] if is_integrated else []
     log = run(project, TELEMETRY, *options, MIDDLEWARE=middleware)
@@ -165,9 +165,7 @@ LISTENERS = {
 
 
 @with_and_without_preload
-@pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=() if one == "queue" else full) for one in LISTENERS]
-)
+@pytest.mark.parametrize("name", LISTENERS)
 def test_queued_log_records_arrive_once(project, options, name):
     if name == "dict_config" and sys.version_info < (3, 12):
         pytest.skip("dictConfig() creates listeners from Python 3.12.")
@@ -195,7 +193,7 @@ def test_queued_log_records_are_handled_before_the_exit_handlers(project):
     assert sorted(project.notes()) == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("has_other_thread", [False, pytest.param(True, marks=full)])
+@pytest.mark.parametrize("has_other_thread", [False, True])
 def test_log_queue_without_a_listener_is_reported(project, has_other_thread):
     start = f"""
         audit.addHandler(handler)

@@ -49,9 +49,14 @@ MESSY_JOBS = """
 """
 
 
+@pytest.mark.merge
 @pytest.mark.parametrize(
     ("settings", "storage"),
-    [("", "postgres"), ('DATABASES["default"]["CONN_MAX_AGE"] = 600', "journal"), (POOL, "postgres")],
+    [
+        ("", "postgres"),
+        pytest.param('DATABASES["default"]["CONN_MAX_AGE"] = 600', "journal", marks=pytest.mark.release),
+        pytest.param(POOL, "postgres", marks=pytest.mark.release),
+    ],
     ids=["default", "persistent", "pool"],
 )
 def test_jobs_reuse_a_connection_and_find_it_clean(project, settings):
@@ -66,7 +71,6 @@ def test_jobs_reuse_a_connection_and_find_it_clean(project, settings):
     ] * 12
 
 
-@pytest.mark.full
 def test_connections_that_cannot_be_reset_or_are_idle_are_closed(project):
     project.create(
         """
@@ -96,7 +100,6 @@ def test_connections_that_cannot_be_reset_or_are_idle_are_closed(project):
 
 
 @pytest.mark.parametrize("settings", ['BELAY["JOB_CONNECTIONS"] = 1', POOL], ids=["budget", "pool"])
-@pytest.mark.full
 def test_waiting_for_a_connection_consumes_no_attempt_and_no_timeout(project, settings):
     project.create(
         """
@@ -154,7 +157,6 @@ def test_jobs_leave_connections_for_other_clients(project, others, most):
     assert 2 < max(map(int, project.notes())) <= most
 
 
-@pytest.mark.full
 def test_a_job_waits_while_the_server_refuses_connections(project):
     role = project.database["NAME"]
     project.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'test' CONNECTION LIMIT 0")
@@ -177,7 +179,6 @@ def test_a_job_waits_while_the_server_refuses_connections(project):
     project.sql(f"DROP ROLE {role}")
 
 
-@pytest.mark.full
 def test_isolated_jobs_do_not_share_a_pooled_connection(project):
     project.create(
         """
@@ -239,7 +240,6 @@ def test_a_job_gets_a_working_connection_from_djangos_pool(project):
     assert project.python("print(backend.enqueue().result(timeout=60))") != first
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("wait", "other_threads"), [("call_api()", 0), ("call_api()", 1), ("ctx.wait_signal('never')", 0)]
 )

@@ -43,7 +43,14 @@ JOBS = """
 """
 
 
-@pytest.mark.parametrize("name", ["in_job", "in_own_thread", "in_shared_thread"])
+@pytest.mark.merge
+@pytest.mark.parametrize(
+    "name",
+    [
+        "in_job",
+        *(pytest.param(name, marks=pytest.mark.release) for name in ("in_own_thread", "in_shared_thread")),
+    ],
+)
 def test_job_that_does_not_stop_playwright_breaks_no_other(project, name):
     pytest.importorskip("playwright")
     project.create(JOBS, JOB_CONNECTIONS=1)

@@ -291,7 +291,6 @@ def test_retried_step_is_freed_although_a_thread_is_slow_to_return(project):
     project.write("checked", "")
 
 
-@pytest.mark.full
 def test_tracebacks_stay_intact_for_code_that_needs_them(project):
     project.create("""
         import asyncio, logging, threading, traceback
@@ -369,7 +368,6 @@ def test_tracebacks_stay_intact_for_code_that_needs_them(project):
     assert set(project.notes()) == {"done", "shared True", "received True", "logged True", "reader survived"}
 
 
-@pytest.mark.full
 def test_sentry_gets_the_variables_of_failed_steps(project):
     jobs = """
         import asyncio, sentry_sdk

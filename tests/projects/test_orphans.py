@@ -82,7 +82,6 @@ def test_worker_reaps_orphans_and_keeps_exit_statuses(project):
         ("journal", "belay_journal serve", "is serving"),
     ],
 )
-@pytest.mark.full
 def test_other_commands_reap_orphans(project, storage, command, is_started):
     project.create(
         """

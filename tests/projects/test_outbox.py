@@ -17,7 +17,9 @@ from tests.projects.outbox_helpers import JOBS
 site = outbox_helpers.site
 vendor = outbox_helpers.vendor
 
-all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
+all_databases = pytest.mark.parametrize(
+    "vendor", ["sqlite", *(pytest.param(name, marks=pytest.mark.release) for name in ("postgresql", "mysql"))]
+)
 immediate = pytest.mark.usefixtures("immediate_transactions")
 
 RESTORE = 'query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")'
@@ -68,6 +70,7 @@ def states(site):
     return [job["state"] for job in site.jobs()]
 
 
+@pytest.mark.merge
 @all_databases
 def test_committed_writes_arrive_once_and_in_order(site):
     with owner_away(site):
@@ -570,7 +573,7 @@ def test_pruning_keeps_undelivered_rows_and_the_chain(site):
         ("sqlite", "DELETE FROM belay_outbox"),
         ("sqlite", "DELETE FROM belay_outbox WHERE store = ''"),
         ("postgresql", "TRUNCATE belay_outbox RESTART IDENTITY"),
-        pytest.param("mysql", "TRUNCATE belay_outbox", marks=pytest.mark.full),
+        ("mysql", "TRUNCATE belay_outbox"),
     ],
 )
 @immediate
@@ -842,7 +845,6 @@ def test_export_includes_the_rows_for_a_store_that_was_salvaged(site):
     assert "jobs: 2" in site.manage("belay_journal", "export", "jobs.export").stdout
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("vendor", ["mysql"])
 def test_drain_emulates_autocommit(site):
     tests = """

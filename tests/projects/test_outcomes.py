@@ -1,12 +1,9 @@
 """What a worker stores and reports when a job does not simply return."""
 
-import pytest
-
 from tests.projects.project import both_storages
 
 
 @both_storages
-@pytest.mark.full
 def test_job_finished_reports_the_stored_state(project):
     project.create(
         """

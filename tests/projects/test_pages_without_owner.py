@@ -113,7 +113,7 @@ def set_option(site, name, value):
         file.write(f"BELAY['STORAGE']['OPTIONS'][{name!r}] = {value!r}\n")
 
 
-@pytest.mark.parametrize("is_dedicated", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_dedicated", [False, True])
 def test_no_page_waits_for_an_absent_owner(site, is_dedicated):
     site.python(ADD_JOBS)
     site.work()

@@ -72,7 +72,6 @@ def test_programs_and_threads_behave_the_same_without_the_patches(project):
     assert patched["putenv"] == "a=b unset"
 
 
-@pytest.mark.full
 def test_an_orphan_is_stopped_after_putenv(project):
     project.create("""
         @job(timeout=2, max_attempts=1)

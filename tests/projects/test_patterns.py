@@ -9,10 +9,8 @@ import pytest
 from tests.projects.patterns_site import Site
 from tests.projects.project import Project, temporary_project
 
-pytestmark = pytest.mark.slow
 
-
-@pytest.fixture(scope="module", params=["postgres", pytest.param("journal", marks=pytest.mark.full)])
+@pytest.fixture(scope="module", params=["postgres", pytest.param("journal", marks=pytest.mark.release)])
 def shared_site(request, tmp_path_factory, postgres_server):
     with temporary_project(tmp_path_factory.mktemp("patterns"), postgres_server, request.param) as project:
         site = Site(project)
@@ -27,6 +25,7 @@ def site(shared_site):
     shared_site.recover()
 
 
+@pytest.mark.merge
 def test_saga_compensates_after_a_failure(site):
     site.hold("release hotel")
     trip = site("book_trip.enqueue(1, ['flight', 'hotel', 'opera', 'car']).id")
@@ -42,6 +41,7 @@ def test_saga_compensates_after_a_failure(site):
     assert "SoldOut" in site(f"get_job({trip}).job.errors[-1]['type']")
 
 
+@pytest.mark.merge
 def test_saga_compensates_after_a_cancellation(site):
     site.hold("reserve car", "release hotel")
     waiting = site("book_trip.enqueue(1, ['flight', 'hotel']).id")
@@ -65,6 +65,7 @@ def test_saga_compensates_after_a_cancellation(site):
     assert site(f"get_job({waiting}).state, get_job({running}).state") == ["cancelled", "cancelled"]
 
 
+@pytest.mark.merge
 def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
     site.hold("release hotel")
     trip = site("book_trip.enqueue(1, ['flight', 'hotel', 'opera']).id")
@@ -76,6 +77,7 @@ def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
     assert site.requests("release") == ["release hotel", "release flight"]
 
 
+@pytest.mark.merge
 def test_saga_compensates_only_without_a_confirmation(site):
     confirmed = site("book_trip.enqueue(1, ['flight']).id")
     abandoned = site("book_trip.enqueue(2, ['ferry']).id")
@@ -293,6 +295,7 @@ def test_bounded_fan_out_with_failures(site):
     assert sorted(site.requests()) == sorted(f"put {sku}" for sku in [*skus, "c", "d", "e", "f-flaky"])
 
 
+@pytest.mark.merge
 def test_tenant_sync_continues_after_a_kill_and_a_pause(site):
     site.hold("tenant 1 page 2")
     sync = site("sync_tenant.enqueue(1).id")
@@ -312,6 +315,7 @@ def test_tenant_sync_continues_after_a_kill_and_a_pause(site):
     assert site("sorted(Customer.objects.values_list('crm_id', flat=True))") == [1, 2, 3]
 
 
+@pytest.mark.merge
 def test_tenant_sync_holds_back_every_tenant_after_a_429(site):
     site.project.write("declined", "tenant 1 page 2")
     syncs = []
@@ -406,7 +410,6 @@ def test_file_import(site):
     check_import_survives_a_kill(site)
 
 
-@pytest.mark.full
 def test_file_import_on_sqlite(tmp_path):
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db.sqlite3")}
     with closing(Project(tmp_path, database, "journal")) as project, closing(Site(project)) as site:

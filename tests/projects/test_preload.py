@@ -53,6 +53,7 @@ def stop(project, worker):
     project.until(lambda: not any(map(is_running, processes)))
 
 
+@pytest.mark.merge
 @both_storages
 def test_every_process_comes_from_one_load(project):
     project.create(JOBS)
@@ -68,7 +69,7 @@ def test_every_process_comes_from_one_load(project):
     assert "Traceback" not in project.log()
 
 
-@pytest.mark.parametrize("pool", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("pool", [False, True])
 def test_forks_share_no_connection_output_or_cleanup_with_the_command(project, pool):
     jobs = """
         import tempfile
@@ -114,7 +115,6 @@ def test_forks_of_a_job_end_with_a_crashed_worker_process(project):
     project.until(lambda: not is_running(fork))
 
 
-@pytest.mark.full
 def test_jobs_finish_if_the_supervisor_is_killed(project):
     project.create(JOBS)
     project.python("waits.enqueue()")
@@ -128,7 +128,6 @@ def test_jobs_finish_if_the_supervisor_is_killed(project):
     assert [(job["state"], job["attempt"]) for job in project.jobs()] == [("succeeded", 1)]
 
 
-@pytest.mark.full
 def test_worker_outlives_its_template_process(project):
     project.create(JOBS)
     worker, first = start(project, "--preload")
@@ -140,7 +139,6 @@ def test_worker_outlives_its_template_process(project):
     stop(project, worker)
 
 
-@pytest.mark.full
 def test_clean_stop_is_not_a_crash_after_the_template_process_was_killed(project):
     project.create(JOBS)
     worker, first = start(project, "--preload")
@@ -151,7 +149,6 @@ def test_clean_stop_is_not_a_crash_after_the_template_process_was_killed(project
     assert "unexpectedly" not in project.log()
 
 
-@pytest.mark.full
 def test_preload_is_refused_with_gevent(project):
     project.create(JOBS)
     project.write("manage.py", "from gevent import monkey; monkey.patch_all()\n" + MANAGE)
@@ -186,11 +183,9 @@ ADD_APP = 'settings.INSTALLED_APPS.append("django.contrib.sessions")\n'
     ("change", "options", "seen"),
     [
         (ADD_DATABASE, (), (["audit", "default"], False)),
-        pytest.param(ADD_APP, (), (["default"], True), marks=pytest.mark.full),
-        pytest.param(ADD_DATABASE, ("--reload",), (["audit", "default"], False), marks=pytest.mark.full),
-        pytest.param(
-            "django.setup()\n" + ADD_DATABASE, ("--preload",), (["audit", "default"], False), marks=pytest.mark.full
-        ),
+        (ADD_APP, (), (["default"], True)),
+        (ADD_DATABASE, ("--reload",), (["audit", "default"], False)),
+        ("django.setup()\n" + ADD_DATABASE, ("--preload",), (["audit", "default"], False)),
     ],
     ids=["database", "app", "reload", "after-setup"],
 )  # fmt: skip
@@ -206,7 +201,7 @@ def test_jobs_have_the_databases_and_apps_that_the_command_adds(project, change,
     ("setting", "problem"),
     [
         (ADD_DATABASE, "DATABASES lacks audit"),
-        pytest.param(ADD_APP, "INSTALLED_APPS differs in django.contrib.sessions", marks=pytest.mark.full),
+        (ADD_APP, "INSTALLED_APPS differs in django.contrib.sessions"),
     ],
     ids=["database", "app"],
 )  # fmt: skip
@@ -219,7 +214,6 @@ def test_process_that_cannot_get_the_settings_of_the_command_runs_no_job(project
     assert f"{problem}. If the command changes them, use belay_worker --preload." in done.stderr
 
 
-@pytest.mark.full
 def test_process_runs_no_job_from_another_default_database(project):
     settings = 'import sys\nif "manage.py" not in sys.orig_argv: DATABASES["default"]["NAME"] = "other"'
     project.create()
@@ -228,7 +222,6 @@ def test_process_runs_no_job_from_another_default_database(project):
     assert (done.returncode, "the default database has another NAME" in done.stderr) == (1, True)
 
 
-@pytest.mark.full
 def test_options_and_secondary_databases_may_vary_by_process(project):
     settings = """
         import os

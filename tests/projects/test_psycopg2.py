@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 import pytest
 
-pytestmark = [pytest.mark.full, pytest.mark.skipif(find_spec("psycopg2") is None, reason="requires psycopg2")]
+pytestmark = pytest.mark.skipif(find_spec("psycopg2") is None, reason="requires psycopg2")
 
 SHOW_LEVEL = """
 from django.db import connection, transaction

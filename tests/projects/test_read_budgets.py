@@ -9,7 +9,6 @@ from tests.behaviour.journal.read_budgets_helpers import WIDE, write_foreign_sto
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-@pytest.mark.full
 def test_store_with_a_large_value_is_usable_once_the_option_is_raised(project):
     write_foreign_store(JournalDirectory(project.path / "journal"), WIDE)
     project.create(migrate=False)

@@ -1,7 +1,5 @@
 """A real worker reports a job that killed its process."""
 
-import pytest
-
 from tests.projects.project import both_storages
 
 JOBS = """
@@ -26,7 +24,6 @@ JOBS = """
 
 
 @both_storages
-@pytest.mark.full
 def test_supervisor_reports_a_reclaimed_job_and_its_dependent(project):
     project.create(JOBS, LEASE_TTL=3, SWEEP_INTERVAL=0.5)
     project.python(

@@ -180,7 +180,6 @@ def test_each_failure_is_one_event_with_the_scope_of_its_job(project):
     assert len({event["contexts"]["trace"]["trace_id"] for event in found}) == len(found)
 
 
-@pytest.mark.full
 def test_failures_and_crashes_are_reported_with_the_default_integrations(project):
     project.create(
         """
@@ -298,8 +297,6 @@ def model_url():
         server.shutdown()
 
 
-@pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.parametrize("storage", ["journal"])
 @pytest.mark.parametrize("is_filtered", [True, False])
 def test_errors_of_model_clients_are_retries_until_they_are_final(project, model_url, is_filtered):
@@ -358,7 +355,6 @@ GRAPHQL_JOBS = """
 """
 
 
-@pytest.mark.full
 def test_graphql_errors_are_retries_until_they_are_final(project):
     """The thread's event has the same form as gql's, but nothing follows it, so it must stay an error."""
     imports = "\n    from sentry_sdk.integrations.gql import GQLIntegration"

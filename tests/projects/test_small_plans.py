@@ -271,7 +271,6 @@ def test_isolated_jobs_use_the_room_that_other_clients_leave(project):
     assert max(map(int, project.notes())) <= 2  # The previous job's session may still be closing.
 
 
-@pytest.mark.full
 def test_idle_workers_with_djangos_pool_leave_room_for_the_site(project):
     project.create("", 'DATABASES["default"]["OPTIONS"]["pool"] = True')
     project.sql(f"ALTER DATABASE {project.database['NAME']} CONNECTION LIMIT 20")
@@ -282,7 +281,6 @@ def test_idle_workers_with_djangos_pool_leave_room_for_the_site(project):
     project.until(lambda: project.sql(OPEN)[0][0] <= 10)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("strict", [False, True])
 def test_isolated_jobs_that_are_released_leave_their_rate_unused(project, strict):
     project.create(

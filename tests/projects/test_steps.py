@@ -1,14 +1,11 @@
 """Steps in transactions, in threads and with timeouts, in a real worker."""
 
-import pytest
-
 from tests.projects.project import both_storages
 
 FAST = {"BACKOFF": [0.1], "SWEEP_INTERVAL": 0.2}
 
 
 @both_storages
-@pytest.mark.full
 def test_step_in_a_transaction_runs_again_after_a_kill(project):
     jobs = """
         from asgiref.sync import sync_to_async
@@ -46,7 +43,6 @@ def test_step_in_a_transaction_runs_again_after_a_kill(project):
     assert project.python(f"print([get_job(int(n)).job.spent_tokens for n in {ids}])") == "[2, 20]"
 
 
-@pytest.mark.full
 def test_step_timeout_stops_queries_and_programs_and_gives_up_a_blocked_thread(project):
     jobs = """
         import socket

@@ -51,7 +51,6 @@ def assert_retried_after_a_timeout(jobs, count):
 
 
 @both_storages
-@pytest.mark.full
 def test_blocked_jobs_time_out_and_release_their_slots_and_locks(project):
     body = """
         import socket
@@ -79,7 +78,6 @@ def test_blocked_jobs_time_out_and_release_their_slots_and_locks(project):
     assert_retried_after_a_timeout(jobs, 4)
 
 
-@pytest.mark.full
 def test_blocked_to_thread_calls_do_not_starve_other_async_jobs(project):
     project.create(
         """
@@ -135,7 +133,6 @@ def test_a_timeout_cancels_the_running_query(project):
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-@pytest.mark.full
 def test_a_stopped_job_releases_an_sqlite_database(project):
     project.create(
         """
@@ -199,7 +196,6 @@ def test_programs_are_gone_before_the_next_attempt(project):
     assert_retried_after_a_timeout(jobs, 8)
 
 
-@pytest.mark.full
 def test_a_timeout_spares_cleanup_queries_and_a_shared_process_pool(project):
     project.create(
         """
@@ -229,7 +225,6 @@ def test_a_timeout_spares_cleanup_queries_and_a_shared_process_pool(project):
 
 
 @pytest.mark.parametrize("reason", ["shutdown", "crash", "lost lease"])
-@pytest.mark.full
 def test_queries_and_programs_stop_for_other_reasons_than_a_timeout(project, reason):
     body = """
         def body(name, how, attempt):
@@ -249,7 +244,6 @@ def test_queries_and_programs_stop_for_other_reasons_than_a_timeout(project, rea
     project.until(lambda: not project.sql(SLEEPING) and not any(map(is_running, project.notes())))
 
 
-@pytest.mark.full
 def test_programs_get_default_signal_handlers(project):
     body = """
         def body(name, how, attempt):
@@ -285,7 +279,6 @@ def test_a_crashing_job_does_not_use_up_the_attempts_of_its_neighbors(project):
     assert [job["state"] for job in neighbors] == ["succeeded"] * 4
 
 
-@pytest.mark.full
 def test_an_isolated_process_exits_like_an_interpreter(project):
     project.create(
         """
@@ -314,7 +307,6 @@ def test_an_isolated_process_exits_like_an_interpreter(project):
     assert (project.path / "unclosed").read_text() == "xx"
 
 
-@pytest.mark.full
 def test_cancelled_error_after_a_timeout_is_recorded_as_the_timeout(project):
     project.create(
         """

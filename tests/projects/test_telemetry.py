@@ -86,7 +86,7 @@ def test_opentelemetry_spans_are_exported(project):
     assert "card-number" not in "".join(project.notes())
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--preload",), marks=pytest.mark.full)])
+@pytest.mark.parametrize("options", [(), ("--preload",)])
 def test_prometheus_multiprocess_mode(project, options):
     project.create(
         """

@@ -91,7 +91,6 @@ MIGRATE = """
 TABLES = "SELECT schemaname::text FROM pg_tables WHERE tablename = 'belay_jobs'"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("tenant_apps", [[], ["django_belay"]])
 def test_migrate_creates_the_tables_once_the_app_is_shared(project, tenant_apps):
     project.write("shop/models.py", MODELS)
@@ -114,7 +113,6 @@ def test_migrate_creates_the_tables_once_the_app_is_shared(project, tenant_apps)
     assert project.notes() == ["kept public"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("storage", ["journal"])
 def test_journal_has_one_outbox_and_needs_no_shared_app(project):
     project.write("shop/models.py", MODELS)

@@ -32,7 +32,6 @@ def test_serial_line_continues_after_a_compensation(project):
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-@pytest.mark.full
 def test_undelivered_rows_of_the_outbox_are_run(project):
     jobs = """
         from django_belay.db.outbox import relay

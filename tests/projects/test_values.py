@@ -5,6 +5,8 @@ import pytest
 from tests.integration.workers import eventually, stop_owner
 from tests.values import table
 
+pytestmark = pytest.mark.merge
+
 JOBS = "from tests.values.jobs import SCOPE, start"
 POINTS = {
     "postgres": ["in the first run", "after a wait", "in a new worker"],
@@ -19,7 +21,6 @@ POINTS = {
 IS_BUSY = "print(bool(client.list_jobs(states=['ready', 'running'])))"
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("seed", table.list_seeds())
 @pytest.mark.parametrize("storage", POINTS)
 def test_values_in_workers(project, storage, seed):

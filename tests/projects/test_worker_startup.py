@@ -32,7 +32,6 @@ ENQUEUE = "greet.enqueue(); isolated.enqueue(); awaited.enqueue()"
 
 
 @pytest.mark.parametrize(("debug", "verbosity", "lines"), [(False, 1, 0), (True, 1, 3), (False, 2, 3)])
-@pytest.mark.full
 def test_output_under_default_logging(project, debug, verbosity, lines):
     project.create(JOBS, f"DEBUG = {debug}")
     project.python(ENQUEUE)
@@ -43,7 +42,6 @@ def test_output_under_default_logging(project, debug, verbosity, lines):
 
 
 @pytest.mark.parametrize("storage", ["journal"])  # Its server is one more process that loads the settings.
-@pytest.mark.full
 def test_django_configurations(project):
     project.create(JOBS, migrate=False)
     body = indent((project.path / "settings.py").read_text(), "    ")
@@ -117,8 +115,8 @@ def hide_settings(project):
     [
         pytest.param(USE_MODULE + COMMAND, "journal", id="importer-command"),
         pytest.param(CONFIGURE + SCRIPT, "postgres", id="configure-script"),
-        pytest.param(CONFIGURE + COMMAND, "journal", id="configure-command", marks=pytest.mark.full),
-        pytest.param(USE_MODULE + SCRIPT, "postgres", id="importer-script", marks=pytest.mark.full),
+        pytest.param(CONFIGURE + COMMAND, "journal", id="configure-command"),
+        pytest.param(USE_MODULE + SCRIPT, "postgres", id="importer-script"),
     ],
 )
 def test_program_that_provides_the_settings(project, program):
@@ -131,7 +129,7 @@ def test_program_that_provides_the_settings(project, program):
     assert project.notes() == ["script"] * 2 * (SCRIPT in program) + ["1"] * 3
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--reload",), marks=pytest.mark.full)])
+@pytest.mark.parametrize("options", [(), ("--reload",)])
 def test_jobs_see_what_the_command_did_before_setup(project, options):
     jobs = """
         import multiprocessing, os
@@ -173,7 +171,6 @@ def test_jobs_see_what_the_command_did_before_setup(project, options):
     assert project.notes() == ["north True 0"]
 
 
-@pytest.mark.full
 def test_package_with_settings_and_pythonpath_options(project):
     project.create(JOBS)
     project.python(ENQUEUE)
@@ -186,7 +183,6 @@ def test_package_with_settings_and_pythonpath_options(project):
     assert project.notes() == ["1"] * 3
 
 
-@pytest.mark.full
 def test_replay_from_a_web_process_runs_only_the_wsgi_module(project):
     project.write("urls.py", PRELUDE + "urlpatterns = []\n@job\ndef greet(): return 1")
     project.create(settings='ROOT_URLCONF = "urls"')
@@ -204,7 +200,7 @@ def test_replay_from_a_web_process_runs_only_the_wsgi_module(project):
     assert project.notes() == ["server"]
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--reload",), marks=pytest.mark.full)])
+@pytest.mark.parametrize("options", [(), ("--reload",)])
 def test_script_is_not_repeated_if_the_settings_module_is_enough(project, options):
     """Jobs that it defines after ``django.setup()`` are unknown to worker processes, so they are reported."""
     project.create(JOBS)
@@ -236,7 +232,6 @@ def test_command_is_not_repeated_if_the_settings_module_is_enough(project):
     assert project.notes() == ["command"] + ["1"] * 3
 
 
-@pytest.mark.full
 def test_command_that_cannot_run_twice(project):
     project.create(JOBS)
     project.python(ENQUEUE)
@@ -265,7 +260,6 @@ def test_jobs_that_only_the_site_imports(project):
     assert "belay.W017" not in project.manage("check").stderr
 
 
-@pytest.mark.full
 def test_rerun_is_refused_without_a_program_file(project):
     project.create(JOBS)
     command = [sys.executable, "-c", MANAGE, "belay_worker", "--until-empty", "--rerun-command"]

@@ -33,27 +33,29 @@ from tests.integration.api.recovery.simulations import SagaSimulation, Simulatio
 from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
 from tests.prerequisites import missing_tool
 
-pytestmark = pytest.mark.needs_owner
-
-QUICK_SEEDS, FULL_SEEDS = (0, 1, 2), 15
+MERGE_SEEDS, RELEASE_SEEDS = (0, 1, 2), 15
 #: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
-QUICK_DEPLOYMENT_SEEDS = (0, 19, 423)
+MERGE_DEPLOYMENT_SEEDS = (0, 19, 423)
 #: Seed 19 crashes on the last attempt, and seed 55 has a bug in a child job. Seeds 93 and 142 rename an unanswered
 #: payment and move one into a child job. Seed 107 rolls back over a guard that leads into a child job.
-QUICK_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
+MERGE_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
 #: Seed 1 prunes while a refund is owed. Seed 5 has a handler's step, and a failed child of a refunded order. Seed 10 has a
 #: bug that ``retry_on`` leaves out, seed 15 a child's work that stays, seed 39 a timeout, and seed 97 a refund by hand.
-QUICK_INCIDENT_SEEDS = (1, 5, 10, 15, 39, 97)
+MERGE_INCIDENT_SEEDS = (1, 5, 10, 15, 39, 97)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance, which
 #: ``replay()`` must then restore. Seed 26 saves a new instance in ``ctx.step()``.
-QUICK_COMPARISON_SEEDS = (4, 21, 26)
+MERGE_COMPARISON_SEEDS = (4, 21, 26)
 
 
-def list_seeds(quick):
+def list_seeds(for_merge):
     if wanted := os.environ.get("BELAY_RECOVERY_SEEDS"):
         return range(*map(int, wanted.split(":")))
-    full = (pytest.param(seed, marks=pytest.mark.full) for seed in range(FULL_SEEDS) if seed not in quick)
-    return [*quick, *full]
+    others = (
+        pytest.param(seed, marks=pytest.mark.release)
+        for seed in range(RELEASE_SEEDS)
+        if seed not in for_merge
+    )
+    return [*for_merge, *others]
 
 
 @pytest.fixture
@@ -80,7 +82,7 @@ def simulate(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("seed", list_seeds(QUICK_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_SEEDS))
 @pytest.mark.parametrize("simulation_class", [Simulation, SagaSimulation], ids=["on_abort", "undo"])
 def test_recovery_never_makes_things_worse(simulate, simulation_class, seed):
     simulate(simulation_class, seed)
@@ -93,14 +95,14 @@ def simulate_shop(simulate, monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("seed", list_seeds(QUICK_DEPLOYMENT_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate_shop, seed):
     with override_belay(RATES=shop.RATES):
         simulate_shop(DeploymentSimulation, seed)
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("seed", list_seeds(QUICK_ACCIDENT_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_ACCIDENT_SEEDS))
 def test_only_a_decision_undoes_work(simulate_shop, seed):
     with override_belay(RATES=shop.RATES):
         simulate_shop(AccidentSimulation, seed)
@@ -108,7 +110,7 @@ def test_only_a_decision_undoes_work(simulate_shop, seed):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.filterwarnings("ignore:Job .* needs attention:RuntimeWarning")
-@pytest.mark.parametrize("seed", list_seeds(QUICK_INCIDENT_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_INCIDENT_SEEDS))
 def test_only_a_stated_decision_undoes_an_order(simulate_shop, seed):
     with override_belay(MAX_ATTEMPTS=2):
         simulate_shop(IncidentSimulation, seed)
@@ -144,7 +146,7 @@ def comparison(empty_database, tmp_path_factory, pytestconfig):
         missing_tool(pytestconfig, str(error))
 
 
-@pytest.mark.parametrize("seed", list_seeds(QUICK_COMPARISON_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_COMPARISON_SEEDS))
 def test_previous_release_agrees(comparison, seed):
     if difference := comparison.find_difference(seed):
         pytest.fail(difference, pytrace=False)

@@ -10,9 +10,8 @@ import pytest
 from tests.prerequisites import ROOT, missing_tool
 
 pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.full,
     pytest.mark.skipif(sys.platform != "linux", reason="The benchmarks read /proc."),
+    pytest.mark.release,
 ]
 
 SCRIPT = """

@@ -132,6 +132,7 @@ def ready(tmp_path_factory: pytest.TempPathFactory) -> Checkout:
     return checkout
 
 
+@pytest.mark.release
 def test_existing_environment_is_reused_silently(ready: Checkout) -> None:
     builds = ready.builds
     code, out, err = ready.run()
@@ -140,11 +141,13 @@ def test_existing_environment_is_reused_silently(ready: Checkout) -> None:
     assert ready.builds == builds
 
 
+@pytest.mark.release
 def test_extra_without_new_packages_is_not_installed(ready: Checkout) -> None:
     code, _, err = ready.run(PROBE_EXTRA="demo")  # "demo" needs the same packages as "test".
     assert (code, err) == (0, "")
 
 
+@pytest.mark.release
 def test_changed_dependencies_update_environment_in_place(ready: Checkout) -> None:
     marker = ready.environment / "witness"
     marker.touch()
@@ -157,6 +160,7 @@ def test_changed_dependencies_update_environment_in_place(ready: Checkout) -> No
     assert marker.exists()
 
 
+@pytest.mark.release
 def test_changed_lock_is_enforced(ready: Checkout) -> None:
     state = ready.state_file.read_text()
     lock = ready.root / "constraints.txt"
@@ -184,6 +188,7 @@ def test_lock_satisfies_the_declared_dependencies(python: str) -> None:
         assert locked[canonicalize_name(requirement.name)] in requirement.specifier, requirement
 
 
+@pytest.mark.release
 def test_unrelated_pyproject_changes_are_ignored(ready: Checkout) -> None:
     pyproject = ready.root / "pyproject.toml"
     pyproject.write_text(pyproject.read_text() + "\n[tool.ruff]\nline-length = 110\n")
@@ -191,7 +196,7 @@ def test_unrelated_pyproject_changes_are_ignored(ready: Checkout) -> None:
     assert (code, err) == (0, "")
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_failed_installation_is_reported_and_rebuilt(ready: Checkout) -> None:
     ready.make_stale()
     marker = ready.environment / "witness"
@@ -208,6 +213,7 @@ def test_failed_installation_is_reported_and_rebuilt(ready: Checkout) -> None:
     assert not marker.exists()
 
 
+@pytest.mark.release
 def test_unavailable_package_adds_network_hint(ready: Checkout) -> None:
     state = ready.state_file.read_text()
     ready.make_stale()
@@ -218,7 +224,7 @@ def test_unavailable_package_adds_network_hint(ready: Checkout) -> None:
     ready.state_file.write_text(state)  # pip failed before changing anything, so the environment is intact.
 
 
-@pytest.mark.stress
+@pytest.mark.release
 def test_pip_keeps_lock_when_setup_is_killed(ready: Checkout) -> None:
     ready.state_file.unlink()
     builds = ready.builds
@@ -233,6 +239,7 @@ def test_pip_keeps_lock_when_setup_is_killed(ready: Checkout) -> None:
     assert "Creating" in err
 
 
+@pytest.mark.release
 def test_concurrent_starts_install_once(ready: Checkout) -> None:
     builds = ready.builds
     ready.make_stale()
@@ -298,6 +305,7 @@ def test_incomplete_environment_is_recreated(damage: str, tmp_path: Path, setup_
     assert setup_calls == ["create", ["demo"]]
 
 
+@pytest.mark.release
 def test_no_venv_uses_current_environment(ready: Checkout) -> None:
     code, out, err = ready.run("--no-venv", "-x", BELAY_NO_VENV="0")
     assert code == 0, err

@@ -22,7 +22,6 @@ from tests.prerequisites import ROOT
 DOCS = ROOT / "docs"
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("page", sorted(generate.PAGES))
 def test_generated_page_is_up_to_date(page: str) -> None:
     assert (DOCS / page).read_text(encoding="utf-8") == generate.PAGES[page](), "run: python -m docs.generate"
@@ -35,7 +34,6 @@ def _table_keys(first: str, after: str) -> list[str]:
     return re.findall(r"^\| `(\w+)` \|", section, flags=re.M)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("first", "after", "keys"),
     [
@@ -66,7 +64,6 @@ def test_relative_links_resolve() -> None:
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_code_examples_match_the_api(page: Path) -> None:
     assert examples.find_errors(page) == []
@@ -112,6 +109,7 @@ def test_invalid_code_example_is_detected(tmp_path: Path, block: str, error: str
     assert error in errors[0]
 
 
+@pytest.mark.release
 def test_tutorial_runs_as_written(tmp_path: Path) -> None:
     tutorial = Tutorial(tmp_path, {**os.environ, "PYTHONUNBUFFERED": "1"})
     try:

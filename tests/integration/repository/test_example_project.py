@@ -21,6 +21,8 @@ from soak.database import fresh_database
 from tests.integration.workers import eventually
 from tests.prerequisites import ROOT
 
+pytestmark = pytest.mark.release
+
 TIMEOUT_S = 330  # Longer than the demo's own timeout.
 Demo = subprocess.Popen[str]
 
@@ -43,7 +45,7 @@ def example_url(postgres_server: PostgresServer) -> Iterator[str]:
         yield database.url
 
 
-@pytest.fixture(params=[pytest.param("postgres", marks=pytest.mark.full), "journal"])
+@pytest.fixture(params=[pytest.param("postgres", marks=pytest.mark.release), "journal"])
 def example(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, str]:
     """Environment variables that select each storage backend."""
     environment = {"BELAY_EXAMPLE_VAR": str(tmp_path)}
@@ -95,7 +97,6 @@ def is_running(process: psutil.Process) -> bool:
         return False
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -130,7 +131,6 @@ def test_demo_succeeds_with_short_output(example: dict[str, str]) -> None:
     assert len(output.splitlines()) <= 20, output
 
 
-@pytest.mark.full
 def test_demo_fails_if_totals_differ(example_url: str, tmp_path: Path) -> None:
     migrated = start({"DATABASE_URL": example_url}, "migrate", "-v0")
     assert finish(migrated) == ""
@@ -145,7 +145,6 @@ def test_demo_fails_if_totals_differ(example_url: str, tmp_path: Path) -> None:
     assert "2. Wait" not in output
 
 
-@pytest.mark.full
 def test_interrupted_demo_leaves_nothing_running(example: dict[str, str]) -> None:
     # Signal handling doesn't depend on the backend, so test one signal with each.
     number, code = (signal.SIGTERM, 143) if "DATABASE_URL" in example else (signal.SIGINT, 130)
@@ -163,7 +162,6 @@ def test_interrupted_demo_leaves_nothing_running(example: dict[str, str]) -> Non
     eventually(lambda: not any(map(is_running, started)), what=started)
 
 
-@pytest.mark.full
 def test_worker_processes_have_the_settings_of_their_command(tmp_path: Path) -> None:
     example = {"BELAY_EXAMPLE_VAR": str(tmp_path), "SECRET_KEY": ""}
     assert finish(start(example, "migrate", "-v0")) == ""

@@ -44,7 +44,7 @@ def test_unique_jobs_do_not_scan_a_small_table() -> None:
     assert count_reads(lambda: jobs.once.enqueue_many([{"order_id": n} for n in range(10, 60)])) < 100
 
 
-@pytest.mark.parametrize("size", [5_000, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.parametrize("size", [5_000, pytest.param(1, marks=pytest.mark.release)])
 def test_statements_are_planned_again_after_a_backfill(size: int) -> None:
     job = jobs.echo.enqueue(1)
 

@@ -10,7 +10,6 @@ from django_belay.testing.embedded import start_cluster
 pytestmark = pytest.mark.postgres
 
 
-@pytest.mark.slow
 def test_reserved_connections_are_left_out(request):
     cluster = start_cluster()
     request.addfinalizer(cluster.stop)

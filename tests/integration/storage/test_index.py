@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta
@@ -31,9 +30,6 @@ from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db
 
-journal_only = pytest.mark.skipif(
-    os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="requires the journal backend"
-)
 
 DOCUMENTS: list[Any] = [
     {"tenant": "a", "n": 1, "tags": ["x", "y"], "deep": {"a": {"b": [1, 2, {"c": None}]}}},
@@ -170,7 +166,7 @@ def test_wait_for_index_succeeds_when_up_to_date() -> None:
     assert wait_for_index(0.0)
 
 
-@journal_only
+@pytest.mark.journal
 def test_index_is_read_only() -> None:
     jobs.echo.enqueue(1)
     with connections["belay"].cursor() as cursor, pytest.raises(OperationalError, match="readonly"):
@@ -178,7 +174,7 @@ def test_index_is_read_only() -> None:
     assert Job.objects.count() == 1
 
 
-@journal_only
+@pytest.mark.journal
 def test_migrate_rejects_the_index_database() -> None:
     with pytest.raises(DatabaseError, match="inspection index"):
         call_command("migrate", database="belay", verbosity=0)
@@ -194,7 +190,7 @@ class ProjectTests(BelayTestMixin, TestCase):
         assert Job.objects.get().state == "succeeded"
 
 
-@journal_only
+@pytest.mark.journal
 def test_naive_datetimes_are_local_without_use_tz() -> None:
     jobs.echo.using(run_after=datetime(2030, 1, 1, 12, 0, tzinfo=UTC)).enqueue(1)
     with override_settings(USE_TZ=False):
@@ -204,7 +200,7 @@ def test_naive_datetimes_are_local_without_use_tz() -> None:
         assert Job.objects.filter(ready_at=datetime(2030, 1, 1, 12, 0, tzinfo=UTC)).count() == 1
 
 
-@journal_only
+@pytest.mark.journal
 def test_date_lookups_are_local_without_use_tz() -> None:
     jobs.echo.using(run_after=datetime(2030, 1, 1, 23, 30, tzinfo=UTC)).enqueue(1)
     with override_settings(USE_TZ=False):
@@ -228,7 +224,7 @@ def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-@journal_only
+@pytest.mark.journal
 def test_index_is_reopened_when_created_or_replaced(index_path: Path) -> None:
     assert list(Job.objects.all()) == []  # No journal owner has started yet.
     index_path.touch()
@@ -279,7 +275,7 @@ def make_row(number: int, kind: str) -> Any:
     }
 
 
-@journal_only
+@pytest.mark.journal
 def test_damaged_index_raises_database_error(index_path: Path) -> None:
     index_path.write_bytes(b"no database at all" * 500)
     with pytest.raises(DatabaseError, match="not a database"):
@@ -295,7 +291,7 @@ def test_damaged_index_raises_database_error(index_path: Path) -> None:
         ([("f", 900), ("g", 3)], True),  # A compaction started a new generation.
     ],
 )
-@journal_only
+@pytest.mark.journal
 def test_wait_for_index_compares_generation_and_sequence(
     index_path: Path,
     monkeypatch: pytest.MonkeyPatch,

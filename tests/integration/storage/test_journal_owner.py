@@ -30,9 +30,7 @@ from tests.prerequisites import ROOT
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.skipif(
-        os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="requires the journal backend"
-    ),
+    pytest.mark.journal,
 ]
 
 
@@ -41,6 +39,7 @@ def directory(site: Site) -> Path:
     return site.path / "belay"
 
 
+@pytest.mark.release
 def test_enqueue_starts_an_owner(site: Site, start_worker: StartWorker, directory: Path) -> None:
     assert owner_pid(directory) is None
     job = jobs.marks.enqueue(name="m")
@@ -66,6 +65,7 @@ def test_running_job_survives_a_killed_owner(site: Site, start_worker: StartWork
     assert len(site.lines("h.started")) == 1
 
 
+@pytest.mark.release
 def test_worker_takes_over_from_a_killed_worker(
     site: Site, start_worker: StartWorker, directory: Path
 ) -> None:
@@ -105,6 +105,7 @@ def test_supervisor_takes_over_once_the_old_writer_process_exits(
         supervised.close()
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("site")
 def test_worker_reports_a_damaged_journal_and_exits(start_worker: StartWorker, directory: Path) -> None:
     directory.mkdir(mode=0o700, exist_ok=True)
@@ -158,7 +159,7 @@ def _serve(directory: Path) -> subprocess.Popen[str]:
     )
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_serve_exits_cleanly_on_sigterm(serve: subprocess.Popen[str], directory: Path) -> None:
     job = jobs.marks.enqueue(name="m")
     serve.terminate()
@@ -168,7 +169,7 @@ def test_serve_exits_cleanly_on_sigterm(serve: subprocess.Popen[str], directory:
     assert get_row(job.id).state == "ready"  # This read starts a new owner.
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_second_serve_reports_the_existing_owner(serve: subprocess.Popen[str], directory: Path) -> None:
     second = _serve(directory)
     output = second.communicate(timeout=30)[0]

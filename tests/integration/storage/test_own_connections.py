@@ -126,7 +126,6 @@ def test_receivers_configure_the_new_connection_only(connect):
     assert show(before.connection, "work_mem") != "7MB"
 
 
-@pytest.mark.slow
 def test_failed_setup_is_closed_and_retried(connect):
     attempts = []
 
@@ -181,7 +180,6 @@ def test_listen_dsn_replaces_the_database(settings, postgres_server):
         assert show(connect(), "application_name") == "direct"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "login",
     [

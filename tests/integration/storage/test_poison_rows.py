@@ -48,12 +48,12 @@ def plant_all() -> None:
             plant()
 
 
-#: Runs a test with all rows together, and under --full with each row alone.
+#: Runs a test with all rows together, and for a release with each row alone.
 each_poison = pytest.mark.parametrize(
     "poison",
     [
         pytest.param(plant_all, id="all"),
-        *(pytest.param(plant, id=name, marks=pytest.mark.full) for name, plant in POISONS.items()),
+        *(pytest.param(plant, id=name, marks=pytest.mark.release) for name, plant in POISONS.items()),
     ],
 )
 
@@ -65,7 +65,6 @@ def all_poisons() -> list[int]:
     return list(Job.objects.exclude(pk=0).values_list("pk", flat=True))
 
 
-@pytest.mark.slow
 @each_poison
 def test_other_jobs_in_the_queue_finish(poison: Plant) -> None:
     before = jobs.echo.enqueue("before")
@@ -88,7 +87,6 @@ def plant_work_for_every_sweep() -> dict[int, str]:
     return {expired: "ready", parent: "ready", parked: "ready", held: "ready"}
 
 
-@pytest.mark.slow
 @each_poison
 def test_sweeper_completes_every_task(poison: Plant, caplog: pytest.LogCaptureFixture) -> None:
     poison()
@@ -120,7 +118,6 @@ def test_running_job_without_a_lease_is_reclaimed() -> None:
     assert last.refresh().state == "failed"
 
 
-@pytest.mark.slow
 @each_poison
 def test_other_queues_and_schedules_work(poison: Plant, belay_clock: SimClock) -> None:
     poison()
@@ -154,8 +151,7 @@ def test_models_read_every_row(all_poisons: list[int]) -> None:
         assert list(queryset)
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.release
 def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> None:
     assert b"Storage" in admin_client.get(reverse("admin:belay_overview")).content
     listing = reverse("admin:belay_job_changelist")
@@ -175,8 +171,7 @@ def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> 
             assert admin_client.get(page).status_code == 200
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("has_indexes", [True, False])
 def test_admin_lists_every_row_as_a_workflow(
     all_poisons: list[int], admin_client: Client, monkeypatch: pytest.MonkeyPatch, has_indexes: bool
@@ -251,7 +246,7 @@ def test_monitoring_views_respond(all_poisons: list[int], view: Callable[..., Ht
     assert b"working" in view(request, token="s3cret").content
 
 
-@pytest.mark.full
+@pytest.mark.release
 @pytest.mark.parametrize("format_", ["text", "json", "jsonl"])
 def test_reporting_commands_show_every_row(all_poisons: list[int], format_: str) -> None:
     reports = [
@@ -289,7 +284,6 @@ each_change = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.slow
 @each_change
 def test_change_by_id_reports_every_job(
     all_poisons: list[int], action: list[str], state: str, changed: dict[str, Any]
@@ -315,7 +309,7 @@ def test_change_by_filter_reaches_a_valid_job(
     assert Job.objects.filter(pk=valid, **changed).exists()
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_other_commands_handle_every_row(all_poisons: list[int]) -> None:
     for job_id in all_poisons:
         for arguments in (["belay_replay", str(job_id)], ["belay_steer", str(job_id), '"on"'],
@@ -353,8 +347,7 @@ def allow_rejection() -> Iterator[None]:
             raise
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.release
 def test_handle_methods_handle_every_row(all_poisons: list[int]) -> None:
     calls: list[Callable[[Any], Any]] = [
         repr,
@@ -386,7 +379,7 @@ def test_handle_methods_handle_every_row(all_poisons: list[int]) -> None:
     assert Job.objects.values_list("state", "priority").get(pk=valid) == ("ready", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.django_db(transaction=True)
 def test_worker_finishes_valid_jobs_among_poison_rows(
     start_worker: StartWorker, request: pytest.FixtureRequest

@@ -109,7 +109,7 @@ def test_half_open_connection_is_replaced(
     assert remote.run("quick") != before
 
 
-@pytest.mark.full
+@pytest.mark.release
 def test_unresponsive_server_raises_unavailable(remote: PoolSession, network: Proxy) -> None:
     network.stall(60)
     with pytest.raises(Unavailable, match="Could not get a PostgreSQL connection within 2 s"):
@@ -224,7 +224,6 @@ def test_exhausted_pool_error_names_pool_size(postgres_server: PostgresServer) -
     session.close()
 
 
-@pytest.mark.slow
 def test_reconnects_back_off_if_the_server_disconnects_after_login() -> None:
     """A server that is shutting down behaves this way, as does a proxy without a server."""
     login_response = b"R\0\0\0\x08\0\0\0\0" + b"Z\0\0\0\x05I"

@@ -29,7 +29,6 @@ def test_only_the_projects_pool_is_logged(postgres_server, caplog):
         eventually(lambda: "misspelled" in caplog.text)
 
 
-@pytest.mark.slow
 def test_importing_the_storage_leaves_the_level_alone():
     code = (
         "import logging, django_belay.storage.postgres.pool; print(logging.getLogger('psycopg.pool').level)"

@@ -76,7 +76,6 @@ def test_unregistered_kind_never_runs(unregistered: list[int]) -> None:
     }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", NAMES)
 def test_enqueue_rejects_unregistered_kinds(name: str) -> None:
     with pytest.raises(BelayError):

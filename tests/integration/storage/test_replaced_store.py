@@ -5,8 +5,6 @@ Two journals that give out the same job ID simulate this.
 
 from __future__ import annotations
 
-import os
-
 import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
@@ -19,9 +17,7 @@ from django_belay.testing import drain
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.skipif(
-        os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="requires the journal backend"
-    ),
+    pytest.mark.journal,
 ]
 
 JOB_ID = 2**52

@@ -214,7 +214,6 @@ def migrate_into(params: dict[str, str], failures: list[Exception]) -> None:
         failures.append(error)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pooled"])
 @pytest.mark.parametrize("version", [0, 3], ids=["empty", "with rows"])
 def test_concurrent_migrations_succeed(

@@ -16,7 +16,7 @@ from tests.app import openai_jobs
 from tests.integration.workers import Site, StartWorker, Worker, eventually
 from tests.provider import Provider, serve
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_killed_agent_resumes_and_stops_at_its_budget(site: Site, start_worker: StartWorker) -> None:
@@ -37,7 +37,6 @@ def test_killed_agent_resumes_and_stops_at_its_budget(site: Site, start_worker: 
         assert Group.objects.filter(name__startswith=name).count() == 4
 
 
-@pytest.mark.full
 def test_job_timeout_stops_run_sync(site: Site, start_worker: StartWorker) -> None:
     handle = jobs.hanging_agent.enqueue()
     start_worker(AUTODISCOVER="agent_jobs")
@@ -52,7 +51,6 @@ def provider() -> Iterator[Provider]:
         yield provider
 
 
-@pytest.mark.full
 def test_text_is_streamed_during_a_request_and_restarts_after_a_kill(
     provider: Provider, start_worker: StartWorker
 ) -> None:
@@ -75,7 +73,6 @@ def test_text_is_streamed_during_a_request_and_restarts_after_a_kill(
     assert (len(provider.requests), handle.refresh().job.spent_usd_micros) == (3, 2000)
 
 
-@pytest.mark.full
 def test_background_response_survives_a_deployment_and_a_kill(
     provider: Provider, start_worker: StartWorker
 ) -> None:

@@ -29,7 +29,7 @@ from tests.app import jobs
 from tests.integration.manual_worker import claim, storage
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.merge]
 sent = []
 
 
@@ -434,7 +434,7 @@ execute_from_command_line(["manage.py", "belay_worker"])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_three_workers_mail_one_alert_and_one_recovery(start_worker):
     async def receive(server, session, envelope):
         subjects.append(message_from_bytes(envelope.content, policy=policy.default)["Subject"])

@@ -19,7 +19,7 @@ from django_belay.storage.base import NewStep
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 
 @pytest.fixture

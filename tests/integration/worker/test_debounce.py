@@ -17,7 +17,7 @@ from tests.integration.lookups import count, rows
 from tests.integration.worker.debounce_helpers import ONE_WRITER
 from tests.integration.workers import eventually, open_transaction
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 KEYS = "abcde"
 
@@ -39,7 +39,7 @@ def make_requests(seed, stop):
         connections.close_all()
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_last_committed_change_is_processed_and_runs_never_overlap(site, start_worker, seed):
     rng, stop = random.Random(seed), Event()
     options = {"BACKOFF": [0.05], "LEASE_TTL": 3}
@@ -94,7 +94,6 @@ def test_open_transactions_block_nobody_and_the_last_commit_wins(site, start_wor
     assert site.lines("a")[-1] == "slowest 0"
 
 
-@pytest.mark.full
 def test_backlog_releases_next_runs_without_the_sweeper(site, start_worker):
     """During a backlog, acks are written by the claim loop."""
     first = count_changes.enqueue_many([{"key": f"k{n}", "change": "first"} for n in range(60)])

@@ -19,7 +19,7 @@ from django_belay.engine.run import current_run, expect_result
 from tests.integration.workers import eventually
 from tests.unit.engine.factories import make_run
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 
 class Job:

@@ -13,10 +13,9 @@ from tests.app import isolated_jobs, worker_jobs
 from tests.integration.manual_worker import ack, claim, storage
 from tests.integration.workers import StartWorker, eventually
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.slow]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
 
-@pytest.mark.full
 def test_foreign_steps_and_batch_id_in_each_execution_mode(start_worker: StartWorker) -> None:
     functions = (worker_jobs.marks, isolated_jobs.uses_async_orm, isolated_jobs.runs_isolated)
     foreign = [function.enqueue(name="foreign") for function in functions]

@@ -24,6 +24,8 @@ from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from tests.integration.workers import eventually
 from tests.unit.engine.factories import make_run
 
+pytestmark = pytest.mark.merge
+
 
 def make_isolated(*, is_task=True, queue="q"):
     run = make_run(queue=queue)

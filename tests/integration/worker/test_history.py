@@ -31,7 +31,6 @@ def totals() -> dict[str, tuple[int, ...]]:
     }
 
 
-@pytest.mark.full
 def test_history_of_workers_and_sweepers_outlives_the_jobs(start_worker: StartWorker) -> None:
     def abandon_job() -> None:
         past = timezone.now() - timedelta(minutes=5)

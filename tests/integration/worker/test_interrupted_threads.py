@@ -9,11 +9,10 @@ from django_belay.storage.base import JobFilter
 from tests.app.interrupted_jobs import notify_in_pool, notify_in_thread
 from tests.app.message_jobs import tally
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize("way", ["to_thread", "sync_to_async", "pool"])
-@pytest.mark.full
 def test_next_run_repeats_the_cleanup_but_not_the_calls_of_a_thread(start_worker, way):
     inbox = tally.enqueue(turns=9)
     handle = notify_in_pool.enqueue(inbox.id) if way == "pool" else notify_in_thread.enqueue(inbox.id, way)

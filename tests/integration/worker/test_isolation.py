@@ -30,6 +30,7 @@ def test_each_isolated_job_runs_in_its_own_process(site: Site, start_worker: Sta
     assert [event.payload for event in handles[0].events()] == [{"from": results[0]["pid"]}]
 
 
+@pytest.mark.merge
 def test_dead_process_consumes_an_attempt_and_stores_the_cause(start_worker: StartWorker) -> None:
     causes = {"kill": "killed by SIGKILL", "exit": "exited with code 3"}
     handles = {how: jobs.crashes_isolated.enqueue(name="d", how=how) for how in causes}
@@ -66,7 +67,6 @@ def test_job_over_its_memory_limit_fails(start_worker: StartWorker) -> None:
     assert get_row(big.id).errors[0]["type"] == "MemoryError"
 
 
-@pytest.mark.full
 def test_isolated_job_debits_a_rate_limit_set_at_run_time(start_worker: StartWorker) -> None:
     queues.put("work", rate={"allowed": 1_000, "period": 86_400, "estimate": 100})
     handle = jobs.uses_tokens.enqueue(tokens=7)
@@ -74,7 +74,6 @@ def test_isolated_job_debits_a_rate_limit_set_at_run_time(start_worker: StartWor
     assert handle.result(timeout=0) is True
 
 
-@pytest.mark.full
 def test_shutdown_releases_the_job_and_stops_its_process(site: Site, start_worker: StartWorker) -> None:
     handle = jobs.holds_isolated.enqueue(name="h")
     worker = start_worker(SHUTDOWN_GRACE=0.5)
@@ -95,7 +94,6 @@ def test_isolated_job_exits_when_its_worker_process_is_killed(site: Site, start_
 
 
 @pytest.mark.parametrize("how", ["timeout", "worker process killed"])
-@pytest.mark.full
 def test_subprocesses_of_a_killed_job_are_killed(site: Site, start_worker: StartWorker, how: str) -> None:
     """Otherwise, they would still be running during the next attempt."""
     jobs.starts_subprocess.enqueue(name="h")
@@ -107,7 +105,6 @@ def test_subprocesses_of_a_killed_job_are_killed(site: Site, start_worker: Start
     eventually(lambda: not is_running(int(pid)), what="the job's subprocess to exit")
 
 
-@pytest.mark.full
 def test_async_jobs_use_the_orm_and_leave_no_connection(start_worker: StartWorker) -> None:
     handles = [jobs.uses_async_orm.enqueue(name="g") for _ in range(5)]
     worker = start_worker(constants={"db.job_connections.pool.IDLE_S": 0.2})
@@ -129,7 +126,6 @@ def test_async_jobs_use_the_orm_and_leave_no_connection(start_worker: StartWorke
     assert worker.wait() == 0
 
 
-@pytest.mark.full
 def test_chunks_are_filled_up_to_their_size(site: Site, start_worker: StartWorker) -> None:
     ids = jobs.indexes.enqueue_many([{"number": number} for number in range(25)]).ids
     assert start_worker("--until-empty", QUEUES={"chunks": 2}).wait() == 0

@@ -22,7 +22,7 @@ from django_belay.db.job_connections.budget import ConnectionBudget
 from django_belay.db.job_connections.pool import Pool
 from django_belay.management.processes.hooks import OwnSyncThread
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.postgres,
     pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="requires Linux's socket options"),
+    pytest.mark.merge,
 ]
 
 OURS = {"on": 1, "idle": 10, "interval": 5, "count": 3, "user_timeout": 0}

@@ -7,7 +7,7 @@ from django_belay.db import job_connections
 from django_belay.db.job_connections import close_before_fork, prepare_to_fork, prepare_to_work
 from tests.integration.workers import eventually
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 
 @pytest.fixture

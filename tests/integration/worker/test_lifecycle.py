@@ -49,7 +49,6 @@ def test_until_empty_runs_each_job_once_and_exits(site: Site, start_worker: Star
     assert {line.split(":")[1] for line in site.lines("m")} == {"1"}
 
 
-@pytest.mark.full
 def test_until_empty_ignores_paused_queues(site: Site, start_worker: StartWorker) -> None:
     queues.pause("spare")
     paused, job = jobs.marks.using(queue="spare").enqueue(name="m"), jobs.marks.enqueue(name="m")
@@ -66,6 +65,7 @@ def test_once_claims_a_single_batch(site: Site, start_worker: StartWorker) -> No
     assert count(ids=ids, states=["ready"]) == 2
 
 
+@pytest.mark.merge
 def test_killed_worker_loses_no_job_and_repeats_no_step(site: Site, start_worker: StartWorker) -> None:
     with_steps = jobs.runs_steps.enqueue(name="w", count=4, hold_at=2)
     ids = [jobs.marks.enqueue(name="m").id for _ in range(30)]
@@ -94,6 +94,7 @@ def test_crashed_process_consumes_an_attempt_and_is_replaced(site: Site, start_w
     assert "It will run again after its backoff." in worker.log
 
 
+@pytest.mark.merge
 def test_job_that_holds_the_gil_keeps_its_lease(site: Site, start_worker: StartWorker) -> None:
     """The supervisor renews leases, so job code cannot block renewal."""
     job = jobs.holds_gil.enqueue(seconds=7)
@@ -104,6 +105,7 @@ def test_job_that_holds_the_gil_keeps_its_lease(site: Site, start_worker: StartW
     assert "stopped unexpectedly" not in worker.log + other.log
 
 
+@pytest.mark.merge
 def test_sigterm_releases_jobs_that_outlast_the_grace_period(site: Site, start_worker: StartWorker) -> None:
     quick = jobs.holds.enqueue(name="quick")
     slow = jobs.holds.enqueue(name="slow")
@@ -123,7 +125,6 @@ def test_sigterm_releases_jobs_that_outlast_the_grace_period(site: Site, start_w
 
 
 @pytest.mark.postgres
-@pytest.mark.full
 def test_two_signals_in_quick_succession_count_as_one(site: Site, start_worker: StartWorker) -> None:
     """A wrapper script may forward the terminal's Ctrl-C, and some platforms send SIGTERM twice."""
     job = jobs.holds.enqueue(name="h")
@@ -167,6 +168,7 @@ def test_orphaned_process_renews_leases_finishes_jobs_and_exits(
     eventually(lambda: not is_running(pid), what="the worker process to exit")
 
 
+@pytest.mark.merge
 def test_worker_survives_a_database_crash(
     site: Site, start_worker: StartWorker, postgres_server: PostgresServer
 ) -> None:
@@ -228,7 +230,6 @@ def test_max_jobs_starts_the_replacement_before_stopping_a_process(
 
 
 @pytest.mark.postgres
-@pytest.mark.full
 def test_terminated_process_finishes_its_jobs_and_is_replaced(site: Site, start_worker: StartWorker) -> None:
     job = jobs.holds.enqueue(name="h")
     worker = start_worker(SHUTDOWN_GRACE=60)
@@ -245,7 +246,6 @@ def test_terminated_process_finishes_its_jobs_and_is_replaced(site: Site, start_
 
 
 @pytest.mark.postgres
-@pytest.mark.full
 def test_changed_code_is_reloaded(
     site: Site, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,7 +264,6 @@ def test_changed_code_is_reloaded(
 
 
 @pytest.mark.postgres
-@pytest.mark.full
 def test_heartbeat_reports_the_latest_claim_time(start_worker: StartWorker) -> None:
     start_worker(constants={"engine.supervisor.heartbeats.HEARTBEAT_S": 0.2})
     storage = storage_for_client().storage

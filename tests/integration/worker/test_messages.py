@@ -8,7 +8,7 @@ from django_belay import client
 from tests.app.message_jobs import isolated_countdown, tally
 from tests.integration.workers import StartWorker, eventually, open_transaction
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_kills_neither_lose_nor_repeat_messages(start_worker: StartWorker) -> None:

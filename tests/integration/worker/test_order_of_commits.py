@@ -17,6 +17,8 @@ from django_belay.storage.base import JobFilter
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.merge
+
 
 @pytest.fixture
 def bench(transactional_db) -> Iterator[Workbench]:

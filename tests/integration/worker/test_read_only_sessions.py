@@ -15,7 +15,7 @@ from django_belay import conf
 from django_belay.db.job_connections import JobConnections
 from django_belay.testing.postgres import PostgresServer
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 #: Runs a job, and returns the process ID of its session and whether that is read-only.
 Job = Callable[[], tuple[int, bool]]

@@ -10,6 +10,8 @@ import pytest
 from tests.integration.worker import lockstep
 from tests.integration.workers import StartWorker
 
+pytestmark = pytest.mark.merge
+
 #: The most round trips per job. Ten jobs share a claim, and their acks share a claim or a larger group.
 BOUNDS = {
     "plain": 0.2,
@@ -31,7 +33,6 @@ BOUNDS = {
 TURN_BOUNDS = {"chat": 12.1, "calls": 12.1, "polls": 5.1}
 
 
-@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.django_db(transaction=True)
 def test_workloads_stay_within_their_round_trips(start_worker: StartWorker) -> None:

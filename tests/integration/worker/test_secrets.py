@@ -15,7 +15,7 @@ from tests.app import isolated_jobs, worker_jobs
 from tests.integration.lookups import get_row
 from tests.integration.workers import Site, StartWorker, eventually
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 PASSWORD = "hunter2-of-the-database"
 LISTEN_PASSWORD = "hunter2-of-the-listener"

@@ -16,7 +16,7 @@ from tests.integration.lookups import count, rows
 from tests.integration.worker.debounce_helpers import ONE_WRITER
 from tests.integration.workers import eventually, open_transaction
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 KEYS = "abcde"
 
@@ -42,7 +42,7 @@ def make_requests(seed, stop, ticks):
     return committed
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_jobs_never_overlap_and_run_in_commit_order(site, start_worker, seed):
     rng, stop, ticks = random.Random(seed), Event(), count_from()
     options = {"BACKOFF": [0.05], "LEASE_TTL": 3}

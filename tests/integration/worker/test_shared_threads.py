@@ -18,7 +18,7 @@ from django_belay.registry import registry
 from tests.app import jobs
 from tests.integration import manual_worker
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 
 @pytest.fixture(params=[{}, {"pool": {"min_size": 1, "max_size": 1}}], ids=["direct", "pool"], autouse=True)

@@ -18,6 +18,8 @@ from django_belay.testing import drain
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
+pytestmark = pytest.mark.merge
+
 committed = pytest.mark.django_db(transaction=True)
 calls: list[str] = []
 

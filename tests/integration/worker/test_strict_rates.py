@@ -8,10 +8,9 @@ from django_belay import queues
 from tests.app import worker_jobs
 from tests.integration.workers import Site, StartWorker, eventually
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.full
 def test_workers_never_exceed_the_limit_of_a_tenant(start_worker: StartWorker, site: Site) -> None:
     """A job reads the clock some time after it starts, so half a second of the period is not checked."""
     rate = {"allowed": 4, "period": 2, "strict": True, "per_key": True}

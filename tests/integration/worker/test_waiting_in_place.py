@@ -15,13 +15,14 @@ from django_belay.records.reserved import IN_PLACE
 from tests.app import long_jobs
 from tests.integration.workers import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def waits_in_place(handle):
     return storage_for_client().storage.find_signal([f"job:{handle.id}"], IN_PLACE)
 
 
+@pytest.mark.merge
 def test_option_waits_in_place_except_in_a_transaction_or_for_an_approval(start_worker):
     Group.objects.create(name="waiting")
     start_worker()
@@ -65,7 +66,6 @@ def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeyp
     assert result.get().state == "paused"
 
 
-@pytest.mark.full
 def test_conversation_survives_a_kill_and_a_shutdown_while_it_waits_in_place(start_worker):
     handle, sent = long_jobs.chat.enqueue(), []
 

@@ -12,7 +12,7 @@ from tests.app import waiting_jobs as jobs
 from tests.integration.lookups import count, rows
 from tests.integration.workers import Site, StartWorker, eventually
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.merge]
 
 KILLS = 3  # The backoff of a reclaimed job doubles with each kill.
 
@@ -65,6 +65,7 @@ def test_signals_are_delivered_despite_killed_workers(start_worker: StartWorker)
         assert job.result(timeout=60) == list(range(rounds))
 
 
+@pytest.mark.release
 def test_tree_is_cancelled_while_a_worker_is_running(start_worker: StartWorker) -> None:
     parent = jobs.fans_out.using(queue="parents").enqueue(name="t", count=30)
     start_worker(QUEUES={"parents": 5})

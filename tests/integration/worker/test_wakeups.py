@@ -33,7 +33,7 @@ from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, St
 from tests.behaviour.operations import claim_unlimited
 from tests.integration.workers import eventually
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.merge]
 
 JOBS = 90
 WAITS = 4  # per job
@@ -150,7 +150,7 @@ def send(plan: list[tuple[str, str]], caller: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "scope_type", ["job", *(pytest.param(one, marks=pytest.mark.full) for one in ("workflow", "custom"))]
+    "scope_type", ["job", *(pytest.param(one, marks=pytest.mark.release) for one in ("workflow", "custom"))]
 )
 def test_concurrent_signals_wake_every_job(workers: Workers, scope_type: str) -> None:
     seed = 20_260 + len(scope_type)

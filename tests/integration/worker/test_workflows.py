@@ -13,7 +13,6 @@ from tests.integration.workers import Site, StartWorker
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.full
 def test_batch_completes_once_despite_a_killed_worker(site: Site, start_worker: StartWorker) -> None:
     batch = Batch(call(jobs.totals, name="end"))
     batch.add(jobs.holds, name="h")

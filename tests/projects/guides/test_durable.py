@@ -3,13 +3,9 @@
 import re
 from textwrap import dedent
 
-import pytest
-
 from tests.integration.repository.tutorial import blocks
 from tests.projects.guides.guide import GUIDES, PLACEHOLDER
 from tests.projects.payment_service import IDEMPOTENCY
-
-pytestmark = pytest.mark.slow
 
 RESEARCH_STEPS = dedent("""
     from django_belay import Cost, step

@@ -1,8 +1,12 @@
 """Every how-to guide with code has a test that runs it."""
 
+import pytest
+
 from tests.integration.repository.tutorial import blocks
 from tests.projects.guides import test_durable, test_integrations, test_jobs, test_operations, test_tenants
 from tests.projects.guides.guide import GUIDES
+
+pytestmark = pytest.mark.merge
 
 #: Run by tests/integration/contrib/test_model_clients.py and by test_retries.py, which has a test for each section.
 TESTED_ELSEWHERE = {"model-clients", "retries"}

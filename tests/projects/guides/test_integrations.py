@@ -6,15 +6,12 @@ import re
 import subprocess
 import sys
 
-import pytest
 from mcp import Client, StdioServerParameters
 
 from tests import provider as replies
 from tests.prerequisites import ROOT
 from tests.projects.guides.guide import GUIDES, find_blocks
 from tests.projects.payment_service import IDEMPOTENCY
-
-pytestmark = pytest.mark.slow
 
 WEB_SETTINGS = """
 INSTALLED_APPS += [f"django.contrib.{app}" for app in "admin auth contenttypes sessions messages".split()]
@@ -177,7 +174,6 @@ def call_tool(name, **arguments):
     return replies.Reply(replies.background("").body | {"id": name, "output": [call]})
 
 
-@pytest.mark.full
 def test_pydantic_ai(guide):
     files = {
         "shop/idempotency.py": IDEMPOTENCY,

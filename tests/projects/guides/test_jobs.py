@@ -11,8 +11,6 @@ import pytest
 from tests.integration.workers import stop_owner
 from tests.projects.guides.jobs_helpers import WITH_BODIES, wait_for_error
 
-pytestmark = pytest.mark.slow
-
 
 def test_jobs(guide):
     models = """
@@ -249,7 +247,6 @@ def test_debounce(guide):
     assert guide("warn_low_stock.options.unique.within.total_seconds()") == 3600
 
 
-@pytest.mark.full
 def test_serial(guide):
     guide.open("serial.md", worker=False)
     guide.run_next()

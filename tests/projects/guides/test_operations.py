@@ -30,8 +30,6 @@ from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
 from tests.projects.guides.guide import GUIDES, find_blocks
 
-pytestmark = pytest.mark.slow
-
 ADD = """
     @job
     def add(a=1, b=2):
@@ -107,7 +105,6 @@ def chat(project):
         server.shutdown()
 
 
-@pytest.mark.full
 def test_alerts(guide, project, chat):
     jobs = """
         @job(max_attempts=1)
@@ -154,7 +151,6 @@ def test_alerts(guide, project, chat):
     assert list(project.path.glob("mail/*")) == [file]
 
 
-@pytest.mark.full
 def test_commands(guide, project):
     jobs = """
         @job(max_attempts=1)
@@ -222,6 +218,7 @@ def test_commands(guide, project):
     assert project.sql(holders) == [(0,)]
 
 
+@pytest.mark.merge
 def test_deploy_allows_for_the_slowest_shutdown():
     defaults = conf.read({})[0]
     waits_s = {
@@ -241,6 +238,7 @@ def test_deploy_allows_for_the_slowest_shutdown():
         assert min(map(int, re.findall(pattern, text))) >= defaults.shutdown_grace_s + margin_s
 
 
+@pytest.mark.merge
 def test_deploy_allows_for_celery_tasks():
     text = (GUIDES / "deploy.md").read_text()
     margin_s = int(re.search(r"at least (\d+) seconds longer", text)[1])
@@ -412,7 +410,6 @@ def test_journal(guide, project):
     assert (project.path / "belay/store").is_dir()
 
 
-@pytest.mark.full
 def test_journal_recovery(guide, project):
     options = {
         "directory": str(project.path / "db.sqlite3.belay"),
@@ -558,7 +555,6 @@ def test_workers(guide, project):
     stop(worker)
 
 
-@pytest.mark.full
 def test_upgrading(guide, project):
     guide.open("upgrading.md", jobs=ADD, settings=ADMIN)
     guide.execute("""

@@ -8,8 +8,10 @@ from tests.integration.repository.tutorial import blocks
 from tests.integration.workers import stop_owner
 from tests.prerequisites import ROOT
 
+pytestmark = pytest.mark.merge
 
-@pytest.mark.parametrize("database", ["postgres", pytest.param("sqlite", marks=pytest.mark.full)])
+
+@pytest.mark.parametrize("database", ["postgres", pytest.param("sqlite", marks=pytest.mark.release)])
 def test_readme(project, database):
     jobs, _install, settings, commands, usage, _demo = (block.text for block in blocks(ROOT / "README.md"))
     if database == "sqlite":

@@ -2,11 +2,7 @@
 
 from textwrap import dedent
 
-import pytest
-
 from tests.projects.guides.jobs_helpers import WITH_BODIES, wait_for_error
-
-pytestmark = pytest.mark.slow
 
 # The modules that the page imports.
 ERRORS = """

@@ -5,8 +5,6 @@ import pytest
 from tests.projects.project import both_storages
 from tests.settings import STATIC_URL, TEMPLATES
 
-pytestmark = [pytest.mark.slow, pytest.mark.full]
-
 SETTINGS = f"""
 DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
