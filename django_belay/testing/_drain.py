@@ -6,6 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -316,7 +317,8 @@ class _Drain:
         self._error = self._written = None
         first = len(self._runs)
         if self._interrupt:
-            self._interruptions.run(job.id, lambda: self._execute(job, claimed_at))
+            # As after a new claim, a run must not see what the last one did to its arguments or its meta.
+            self._interruptions.run(job.id, lambda: self._execute(deepcopy(job), claimed_at))
         else:
             self._execute(job, claimed_at)
         ack, result = self._written or (None, None)

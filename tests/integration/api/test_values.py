@@ -10,16 +10,17 @@ from tests.values import jobs, table
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", table.list_seeds())
-def test_values_under_drain(seed, tmp_path, monkeypatch):
+@pytest.mark.parametrize("interrupt", [False, True], ids=["whole", "interrupted"])
+def test_values_under_drain(seed, interrupt, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     cells, storage = table.list_cells(seed), "journal" if conf.get().journal else "postgres"
     observer = table.Observer(tmp_path, cells, ["in the first run", "after a wait"], storage)
     with override_belay(QUEUES=table.QUEUES, ENCRYPTION_KEYS=[table.KEY]):
         jobs.start(cells)
-        drain()
+        drain(interrupt=interrupt)
         missing = observer.list_missing()
         client.signal(jobs.SCOPE, observer.advance())
-        drain()
+        drain(interrupt=interrupt)
     observer.check()
     assert missing == []
 
