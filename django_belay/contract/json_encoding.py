@@ -1,7 +1,7 @@
 """JSON encodings for Python types that JSON does not support.
 
 Job inputs are converted back using the job's type annotations. Step values and job results use the same
-encodings but are read back as plain JSON.
+encodings. ``records/value_types.py`` restores those of a ``@step`` call that no annotation describes.
 
 ============  ======================================================
 Python        JSON

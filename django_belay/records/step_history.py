@@ -36,8 +36,8 @@ _RULES: Final = re.compile(
 #: The number of bytes at the start of a value that ``read_duration()`` needs.
 DURATION_BYTES: Final = 32
 _MAX_PATH_LENGTH: Final = 255
-#: The version of the matching rules. The headers of version 1 do not state it.
-VERSION: Final = 2
+#: The version of the matching rules. The headers of version 1 do not state it, and releases up to 1.5 wrote 2.
+VERSION: Final = 3
 
 
 @dataclass(slots=True)  # Freezing it or requiring keywords would slow down every step.
@@ -59,6 +59,7 @@ class Header:
             preceded the outcome, and a number that orders the outcomes after that record.
         holds_place: Whether this marker gives the position of the step in ``parents``, whose own record commits
             later. The job observes that step after its last such marker.
+        types: The types that JSON changes in a ``@step`` call's result. Only ``value_types.py`` reads them.
         duration_ms: How long the step's function ran. It is stored first, to be read without the value.
         version: The version of the matching rules that wrote the record.
         unversioned_hashes: What earlier releases stored instead of ``hashes``.
@@ -75,6 +76,7 @@ class Header:
     has_read_key: bool | None = None
     observed: tuple[str, int] | None = None
     holds_place: bool = False
+    types: Any = None
     duration_ms: int | None = None
     version: int = VERSION
     unversioned_hashes: Mapping[str, list[str]] | None = None
@@ -105,6 +107,8 @@ class Header:
             fields["after"] = list(self.observed)
         if self.holds_place:
             fields["place"] = True
+        if self.types:
+            fields["types"] = self.types
         return {HEADER_MARKER: fields, "value": value}
 
 

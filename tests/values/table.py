@@ -5,6 +5,7 @@ import os
 from copy import deepcopy
 from datetime import datetime, timezone
 from enum import Enum
+from functools import partial
 from random import Random
 
 import pytest
@@ -27,6 +28,8 @@ EXCEPTIONS = {
 }
 #: The rows that the exception "keys" doesn't apply to.
 ORDERED_ROWS = ("encrypted_job", "undo_argument", "on_abort_argument", *(r for r in ROWS if "result" in r))
+#: The rows that the exception "tuple" doesn't apply to.
+STEP_ROWS = ("step_result", "undo_result")
 #: A chunk job can't wait.
 FIRST_RUN_ONLY = ("chunk_item",)
 
@@ -56,16 +59,17 @@ def get_key_text(key):
     return str(key.value if isinstance(key, Enum) else key).encode()
 
 
-def apply_exceptions(value, key_order):
+def apply_exceptions(value, key_order, keeps_tuples):
     """Return what a job gets for a value. ``key_order`` sorts the text of keys, or is ``None`` to keep their order."""
+    apply = partial(apply_exceptions, key_order=key_order, keeps_tuples=keeps_tuples)
     if fields := get_fields(value):
         value = deepcopy(value)
-        vars(value).update({name: apply_exceptions(item, key_order) for name, item in fields.items()})
+        vars(value).update({name: apply(item) for name, item in fields.items()})
     elif isinstance(value, dict):
         keys = sorted(value, key=lambda key: key_order(get_key_text(key))) if key_order else value
-        return {key: apply_exceptions(value[key], key_order) for key in keys}
+        return {key: apply(value[key]) for key in keys}
     elif isinstance(value, list | tuple):
-        return [apply_exceptions(item, key_order) for item in value]
+        return (type(value) if keeps_tuples else list)(map(apply, value))
     elif isinstance(value, datetime) and value.tzinfo:
         return datetime.combine(value.date(), value.time(), timezone(value.utcoffset()))
     return value
@@ -84,7 +88,7 @@ def get_expected(cell, storage):
     key_order = None if row in ORDERED_ROWS else lambda text: (len(text), text)
     if (row, storage) == ("handle_result", "journal"):
         key_order = bytes
-    return blur(describe(apply_exceptions(make_value(cell), key_order)))
+    return blur(describe(apply_exceptions(make_value(cell), key_order, row in STEP_ROWS)))
 
 
 class Observer:

@@ -360,12 +360,16 @@ def test_imprecise_annotation_warns_if_a_value_changes_type(driver, caplog, monk
 
     @step
     def imprecise() -> dict:
+        return {"quote": Quote(Decimal(1), ())}
+
+    @step
+    def standard() -> dict:
         return {"price": Decimal(1)}
 
     monkeypatch.setattr(steps, "_warned_of_type", set())
-    driver.deploy(lambda: [precise(), imprecise()]).finish()
+    driver.deploy(lambda: [standard(), precise(), imprecise()]).finish()
     [warning] = [message for message in caplog.messages if "@step" in message]
-    assert "imprecise#2" in warning
+    assert "imprecise#3" in warning
 
 
 @dataclass(frozen=True)

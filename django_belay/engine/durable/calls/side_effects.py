@@ -38,7 +38,7 @@ from django_belay.records.reserved import (
     RETRY,
     SNOOZED,
 )
-from django_belay.records.step_history import VERSION, Header, read_value, without_until
+from django_belay.records.step_history import Header, read_value, without_until
 from django_belay.utils.boundary import Real
 
 if TYPE_CHECKING:
@@ -264,7 +264,7 @@ class SideEffects:
             last = former = next((name for name in reversed(self._names) if name.startswith(retries)), None)
         # An import into the journal rounds the insertion time.
         point = fingerprint([job.id, int(job.inserted_at.timestamp()), last, failures[-1:]])
-        if self._run.is_first or self._calls.history.version == VERSION:
+        if self._run.is_first or self._calls.history.version not in (None, 1):
             return [point]
         return [point, legacy.get_restart_point(job, former, failures[-1:])]
 

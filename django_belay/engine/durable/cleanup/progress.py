@@ -16,7 +16,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import is_reserved
 from django_belay.records.cleanup import ERROR, HELD, NEEDED, REACHED, STARTED
 from django_belay.records.reserved import AWAIT, FAILED, FORCED, RETRY, SLEEP, SPAWN, WOKE
-from django_belay.records.step_history import VERSION, read_header, read_value, without_until
+from django_belay.records.step_history import read_header, read_value, without_until
 
 
 def find_last_outcome(steps: Sequence[Step]) -> int | None:
@@ -45,7 +45,7 @@ def find_stop(job: Job, steps: Sequence[Step]) -> int | None:
         return None
     records = {step.name: step for step in steps}
     marker = read_header(records[NEEDED]) if NEEDED in records else None
-    if marker is None or marker.version != VERSION:  # The job did not record which steps it reached.
+    if marker is None or marker.version == 1:  # The job did not record which steps it reached.
         return last_index if _failed_outside_steps(job) else None
 
     # For each step that the job reached, whether cleanup code called it. The value is None for a wait.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.json_value import JsonError
@@ -16,6 +17,7 @@ from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.compensations import find_undone_step
 from django_belay.records.step_history import read_value
+from django_belay.records.value_types import decode_result
 
 
 class Call(NamedTuple):
@@ -56,7 +58,7 @@ def _resolve_undo(
             return _missing(
                 f"The compensation {call['step']!r} is no longer the undo of a step {call['undoes']!r}."
             )
-        arguments[RESULT] = None if result is None else definition.codec.decode(read_value(result))
+        arguments[RESULT] = result and decode_result(envelope.decode(result.value), definition.codec)
     return Call(undo, arguments)
 
 

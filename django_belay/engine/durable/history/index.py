@@ -183,6 +183,10 @@ class History:
             for parent in header.parents:
                 self._nested[parent].update(names)
 
+    def is_older_than(self, version: int) -> bool:
+        """Return whether earlier runs have recorded a call under matching rules from before a version."""
+        return self.version is not None and self.version < version
+
     def get_position(self, name: str | None) -> int:
         """Return the number of records that the job observed before this one, or before a new outcome."""
         return self._order.get(name or "", len(self._names))

@@ -24,6 +24,7 @@ from django_belay.exceptions import ForeignReservedStep, Snooze
 from django_belay.records.compensations import BlockResult, get_ended_step
 from django_belay.records.reserved import COST, FREE_RETRY
 from django_belay.records.step_history import Header
+from django_belay.records.value_types import describe_types, restore_types
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.base.steps import PendingStep
@@ -280,27 +281,34 @@ class Steps(StepCosts):
         """Return the step to write, its value as later runs will read it, and its header. Note a cost that is missing."""
         value = spec.convert(value)
         header = spec.describe(value) if spec.describe else None
+        limit = self._services.options.max_step_bytes
         try:
-            data, decoded = envelope.encode_and_decode(
-                header.wrap(value) if header else value, limit=self._services.options.max_step_bytes
-            )
+            data, decoded = envelope.encode_and_decode(header.wrap(value) if header else value, limit=limit)
         except envelope.EnvelopeError as error:
             # A @step result is nested in its header, under "value".
             problem = str(error).removeprefix("value." if header else "")
             raise envelope.EnvelopeError(
                 f"The result of step {spec.name!r} cannot be stored: {problem}"
             ) from None
-        self._warn_of_type_change(spec.name, value, decoded["value"] if header else decoded)
+        seen = decoded["value"] if header else decoded
+        is_same = seen == value
+        # A job whose steps have returned JSON goes on getting that, so that it can compare their values.
+        if header and not is_same and not self.history.is_older_than(3):
+            header.types = describe_types(value)
+            data, decoded = envelope.encode_and_decode(header.wrap(value), limit=limit)
+            is_same = restore_types(seen, header.types) == value
+        if not is_same or isinstance(value, Enum):
+            self._warn_of_type_change(spec.name, value)
         if isinstance(price, Exception):
             self._write_marker(f"{COST}{spec.name}:pending", spec.name, FREE)
             self._note_cost_error(spec.name, price)
             price = FREE
         return NewStep(spec.name, data, price.usd_micros, price.tokens), decoded, header
 
-    def _warn_of_type_change(self, name: str, value: Any, decoded: Any) -> None:
+    def _warn_of_type_change(self, name: str, value: Any) -> None:
         job = self._run.job
         key = (job.kind, type(value))
-        if key in _warned_of_type or (not isinstance(value, Enum) and decoded == value):
+        if key in _warned_of_type:
             return
         _warned_of_type.add(key)
         worker_log.warning(

@@ -20,7 +20,8 @@ from django_belay.engine.durable.step_calls.call_key import CallKey
 from django_belay.engine.durable.step_calls.new_instances import NewInstances
 from django_belay.exceptions import StepMismatch
 from django_belay.records.final_work import advise_fork
-from django_belay.records.step_history import Header, unwrap
+from django_belay.records.step_history import Header
+from django_belay.records.value_types import decode_result
 
 
 @dataclass(slots=True, eq=False)
@@ -78,7 +79,7 @@ class IdentifiedCall:
 
     def decode(self, data: Any) -> Any:
         try:
-            return self.definition.codec.decode(unwrap(data))
+            return decode_result(data, self.definition.codec)
         except JsonError as error:
             self.raise_mismatch(
                 "its recorded value does not match its return annotation",

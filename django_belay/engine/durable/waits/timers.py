@@ -14,7 +14,7 @@ from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import WOKE
-from django_belay.records.step_history import VERSION, Header
+from django_belay.records.step_history import Header
 from django_belay.records.wait_record import parse_utc_timestamp
 
 
@@ -72,7 +72,7 @@ class Sleep(Timer):
         step = steps.find(self.start)
         # The job may have got past this call under a version that did not repeat sleeps.
         may_be_old = (
-            occurrence > 1 and steps.history.version != VERSION and not job_run.run.definition.is_async
+            occurrence > 1 and steps.history.version in (None, 1) and not job_run.run.definition.is_async
         )
         if step is None and not (may_be_old and steps.history.has_later_calls()):
             step = steps.record_step(self.start, iso(wake_time))
