@@ -9,6 +9,7 @@ from typing import Any
 
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.core.cache import BaseCache, caches
+from django.core.cache.backends.redis import RedisCache
 from django.db import connections
 
 from django_belay._compat.cpython import find_running_loop
@@ -22,6 +23,14 @@ def create_cache_client(alias: str) -> BaseCache:
 def supply_cache_clients(supply: Callable[[str], BaseCache]) -> None:
     """Call ``supply`` with the alias whenever ``caches`` has no client for the calling code."""
     caches.create_connection = supply  # type: ignore[assignment, method-assign]
+
+
+def move_redis_connections(old: RedisCache, new: RedisCache) -> None:
+    """Give a new cache client the connections of an old one, if it would open the same ones."""
+    source, target = vars(old), vars(new)
+    is_same = all(source.get(name) == target.get(name) for name in ("_class", "_servers", "_options"))
+    if is_same and "_cache" in source:
+        target.setdefault("_cache", source.pop("_cache"))
 
 
 def holds_cache_clients(variable: ContextVar[Any]) -> bool:

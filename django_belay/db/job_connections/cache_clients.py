@@ -1,41 +1,43 @@
-"""Reuses Django's cache clients between jobs, as a server's thread does between requests.
+"""Reuses the connections of Django's Redis cache between jobs, as a server's thread does between requests.
 
-Django keeps the clients in a context variable, and each run starts without any. Wherever Django would create a client
-for a run, the run borrows an idle one instead. Which of the run's threads and tasks share a client is still up to
-Django, and two runs never have the same one, because a client need not be thread-safe.
+Django keeps cache clients in a context variable, and each run starts without any. Every client that a run gets is new,
+so it has nothing that another job has set, such as a ``key_prefix``. It only borrows the connections of an idle one.
+Two runs never have the same connections, because an interrupt can leave one in the middle of a command.
 
-A client whose backend implements ``close()`` is not lent. Reusing it would require that call after each run, and
-django-redis's can disconnect every thread of the process.
+A subclass that implements ``close()`` borrows nothing, because it expects that call after each run.
 """
 
 from __future__ import annotations
 
 import os
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
 from django.core.cache import BaseCache, caches
+from django.core.cache.backends.redis import RedisCache
 
 from django_belay._compat.contexts import (
     create_cache_client,
     get_sync_thread,
     is_in_shared_thread,
+    move_redis_connections,
     supply_cache_clients,
 )
 from django_belay.engine.caller.current import pool_task
 from django_belay.engine.endings.leftovers import SharedResource
 from django_belay.engine.run import AsyncRun, Run, current_run
 
-#: The most clients that a run can borrow. It gets further ones new, so that many tasks don't leave many idle clients.
+#: The most clients of a run that borrow connections, so that many tasks don't leave many idle ones.
 MAX_LOANS = 16
 
 
 class _Loan(NamedTuple):
     """A borrowed client and the thread that holds it. Another thread keeps its client for as long as it lives."""
 
-    idle: list[BaseCache]
-    client: BaseCache
+    idle: list[RedisCache]
+    client: RedisCache
     thread: threading.Thread | None
 
 
@@ -57,32 +59,30 @@ class _Loans(SharedResource):
 
 
 class CacheClients:
-    """Lends cache clients to the runs of this process."""
+    """Lends the connections of cache clients to the runs of this process."""
 
     def __init__(self) -> None:
-        self._idle: dict[str, tuple[object, list[BaseCache]]] = {}
+        self._idle: dict[str, tuple[object, list[RedisCache]]] = {}
         self._process_id = os.getpid()
 
     def install(self) -> None:
         supply_cache_clients(self._lend)
 
     def _lend(self, alias: str) -> BaseCache:
-        run = current_run.get()
+        run, client = current_run.get(), create_cache_client(alias)
         if run is None or os.getpid() != self._process_id:  # A fork must not use its parent's sockets.
-            return create_cache_client(alias)
+            return client
+        if not isinstance(client, RedisCache) or type(client).close is not BaseCache.close:
+            return client
         loans = cast(_Loans, run.resources.setdefault(_Loans, _Loans(run))).loans
-        if len(loans) >= MAX_LOANS:
-            return create_cache_client(alias)
-        idle = self._get_idle(alias)
-        try:
-            client = idle.pop()
-        except IndexError:
-            client = create_cache_client(alias)
-        if getattr(type(client), "close", None) is BaseCache.close:
+        if len(loans) < MAX_LOANS:
+            idle = self._get_idle(alias)
+            with suppress(IndexError):
+                move_redis_connections(idle.pop(), client)
             loans.append(_Loan(idle, client, _find_holder(run)))
         return client
 
-    def _get_idle(self, alias: str) -> list[BaseCache]:
+    def _get_idle(self, alias: str) -> list[RedisCache]:
         """Return the idle clients that have the alias's current settings, which ``override_settings()`` replaces."""
         current = caches.settings[alias]
         options, idle = self._idle.setdefault(alias, (current, []))

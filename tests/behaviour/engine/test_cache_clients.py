@@ -1,4 +1,4 @@
-"""Jobs reuse Django's cache clients, but never one that other code is still using."""
+"""Jobs reuse the connections of Django's Redis cache, but never those that other code is still using."""
 
 import asyncio
 import threading
@@ -9,25 +9,30 @@ from types import SimpleNamespace
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import caches
-from django.core.cache.backends.dummy import DummyCache
+from django.core.cache.backends.redis import RedisCache
 from django.test import override_settings
 
 from django_belay.db.job_connections.cache_clients import MAX_LOANS, CacheClients
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
+#: Nothing connects to it, because no test sends a command.
+REDIS = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": "unix:///nonexistent"}
 used = []
 
 
-class ClosingCache(DummyCache):
-    closes = 0
-
+class ClosingCache(RedisCache):
     def close(self):
-        self.closes += 1
+        used.append("closed")
+
+
+class TenantCache(RedisCache):
+    def __init__(self, server, params):
+        super().__init__(f"{server}-{len(used) // 2}", params)
 
 
 @pytest.fixture(autouse=True)
 def clients(settings):
-    settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
+    settings.CACHES = {"default": REDIS}
     used.clear()
     clients = CacheClients()
     clients.install()
@@ -36,7 +41,7 @@ def clients(settings):
 
 
 def use():
-    used.append(caches["default"])
+    used.append(caches["default"]._cache)
 
 
 async def use_async():
@@ -117,29 +122,47 @@ async def through_to_thread():
         through_to_thread,
     ],
 )
-def test_next_job_gets_the_same_client(make_child, function):
+def test_next_job_gets_the_same_connections(make_child, function):
     run(start(make_child, function), 3)
     assert used == [used[0]] * 3
 
 
+@pytest.mark.parametrize("backend", ["redis.RedisCache", "locmem.LocMemCache"])
+def test_next_job_gets_nothing_that_was_set_on_a_client(make_child, settings, backend):
+    settings.CACHES = {"default": {**REDIS, "BACKEND": f"django.core.cache.backends.{backend}"}}
+
+    def job():
+        client = caches["default"]
+        used.append((client.make_key("price"), client.default_timeout, hasattr(client, "tenant")))
+        client.key_prefix, client.version, client.default_timeout, client.tenant = "acme", 7, None, "acme"
+
+    run(start(make_child, job), 2)
+    assert used == [(":1:price", 300, False)] * 2
+
+
+def test_client_for_another_server_gets_its_own_connections(make_child, settings):
+    settings.CACHES = {"default": {**REDIS, "BACKEND": f"{__name__}.TenantCache"}}
+    run(start(make_child, directly), 3)
+    assert used[0] is used[1]
+    assert used[2]._servers == ["unix:///nonexistent-1"]
+
+
 def test_client_with_its_own_close_is_neither_closed_nor_reused(make_child, settings):
-    settings.CACHES = {"default": {"BACKEND": f"{__name__}.ClosingCache"}}
+    settings.CACHES = {"default": {**REDIS, "BACKEND": f"{__name__}.ClosingCache"}}
     run(start(make_child, directly), 2)
     assert used[0] is not used[1]
-    assert used[0].closes == 0
+    assert "closed" not in used
 
 
 def test_client_is_not_reused_under_other_settings(make_child):
     def job():
         if len(used) != 1:
             return use()
-        with override_settings(
-            CACHES={"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
-        ):
+        with override_settings(CACHES={"default": {**REDIS, "LOCATION": "unix:///other"}}):
             return use()
 
     run(start(make_child, job), 3)
-    assert [type(client).__name__ for client in used] == ["DummyCache", "LocMemCache", "DummyCache"]
+    assert [client._servers[0] for client in used] == [REDIS["LOCATION"], "unix:///other", REDIS["LOCATION"]]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -182,7 +205,7 @@ def test_client_is_reused_only_once_what_the_job_left_behind_is_done(make_child,
     assert used[0] is not used[1]
     done.set()
     # The last client to be returned is lent first, so no job may be running at that moment.
-    eventually(lambda: used[0] in clients._get_idle("default"))
+    eventually(lambda: used[0] in [client._cache for client in clients._get_idle("default")])
     run(worker)
     assert used[2] is used[0]
 
