@@ -22,6 +22,7 @@ from django_belay.engine.caller.current import current_job_run, join_submitter
 from django_belay.engine.caller.file_types import file_types
 from django_belay.engine.caller.sequences import CallSequence, RunningStep, StepInfo, current_sequence
 from django_belay.engine.caller.step_definition import CostOption, StepDefinition, check_step_name
+from django_belay.engine.caller.threads import find_starter
 from django_belay.engine.enqueueing.rows import Spawnable
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import current_run
@@ -191,6 +192,9 @@ def _decorate(
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         body = functools.partial(function, *args, **kwargs)
         if (job_run := current_job_run.get() or join_submitter()) is None:
+            if starter := find_starter():
+                call = starter.call_async if is_async else starter.call
+                return call(functools.partial(wrapper, *args, **kwargs))
             if is_worker and current_run.get() is None:
                 _report_unknown_thread(name, has_cost=cost is not None)
             random_key = f"belay-{uuid.uuid4().hex}"
@@ -204,13 +208,13 @@ def _decorate(
 
 
 def _report_unknown_thread(name: str, *, has_cost: bool) -> None:
-    """Reject or warn of a step in a thread that a job may have started without passing on its context."""
+    """Reject or warn of a step in a thread that no running job is known to have started."""
     thread = threading.current_thread()
     if thread is threading.main_thread() or thread.name.startswith("belay-"):
         return
     problem = (
         f"Step {name!r} was called in a thread that belongs to no running job, so it cannot be recorded or "
-        "charged. Use a ThreadPoolExecutor, or call it with contextvars.copy_context().run."
+        "charged. Wait for the thread in the job that starts it, and leave PATCH_STDLIB on."
     )
     if has_cost:
         raise ConfigurationError(problem)

@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.process import BaseProcess
@@ -82,6 +83,15 @@ def patch_program_starters(*, popen_init: Any, process_start: Any, system: Any) 
 
 def patch_executor_submit(submit: Any) -> None:
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
+
+
+def patch_thread_start(start: Any) -> None:
+    threading.Thread.start = start  # type: ignore[method-assign]
+
+
+def is_executor_thread(thread: threading.Thread) -> bool:
+    """Return whether a thread that has not started yet belongs to a ``ThreadPoolExecutor``."""
+    return getattr(getattr(thread, "_target", None), "__module__", None) == "concurrent.futures.thread"
 
 
 def is_executor_process(process: BaseProcess) -> bool:

@@ -17,6 +17,7 @@ from django_belay.contract.job import Job
 from django_belay.engine.caller.blocks import block
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller, list_handled
+from django_belay.engine.caller.threads import Threads
 from django_belay.engine.durable import run_end
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.limit_usage import Throttles
@@ -64,6 +65,7 @@ class DurableRun:
         failed_s: The time taken by the failed attempts of its steps.
         parked_on: The waits for which the run was suspended.
         has_stopped_threads: Whether it had other threads when it was suspended. They stop at their next call.
+        threads: The plain threads that it has started, once there are any.
         raised: The ``ctx.step()`` calls that have raised. See ``mark_raised()``.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         awaited_ids: The child jobs of its current waits, if the job or an ancestor is serial.
@@ -75,7 +77,7 @@ class DurableRun:
         "_calls", "_continuation", "_coordinators", "_ending", "_failures", "_pinned_services",
         "_process_services", "_tokens", "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned",
         "has_sorted_keys", "has_stopped_threads", "parked_on", "raised", "root", "run", "saved", "sees_schedule",
-        "spawned_at", "started", "succeeded", "throttles", "variables",
+        "spawned_at", "started", "succeeded", "threads", "throttles", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -90,6 +92,7 @@ class DurableRun:
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
         self.throttles: Throttles | None = None
+        self.threads: Threads | None = None
         self.failed_s = 0.0
         self.parked_on: Sequence[Wait[object]] = ()
         self.raised: dict[str, str] = {}
@@ -214,6 +217,8 @@ class DurableRun:
             with self:
                 self.variables = copy_context() if self.caller is call_sync else None
                 value = await function()
+                if self.threads and self.threads.may_call:
+                    await asyncio.to_thread(self.threads.close, None, waits=True)
                 if value is not None and not self._calls:  # The worker awaits a coroutine that is returned.
                     self.root.unawaited.hand_over(value)
         except (Exception, BudgetStop, Cancel, Fail, Park, Snooze) as error:
@@ -238,10 +243,16 @@ class DurableRun:
         self._tokens = current_job_run.set(self), current_sequence.set(self.root)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        self.has_returned = True
         current_sequence.reset(self._tokens[1])
         current_job_run.reset(self._tokens[0])
         del self._tokens
+        try:
+            if self.threads:
+                # An event loop must not block, and a step's thread may need it.
+                waits = not (self.run.is_interrupted or find_running_loop())
+                self.threads.close(error, waits=waits)
+        finally:
+            self.has_returned = True
         if self._failures:
             self._release_failures(keep=frames.find_related([error]).values())
         self._continuation = None if error is None else find_continuation(error)
@@ -382,6 +393,6 @@ class DurableRun:
     def park_on(self, waits: Sequence[Wait[object]]) -> BaseException:
         """Record the waits, and return the exception that suspends the job until one of them ends."""
         self.parked_on = waits
-        if self.calls.pool_calls:
+        if self.calls.pool_calls or (self.threads and self.threads.may_call):
             self.has_stopped_threads = True
         return build_suspension(waits)

@@ -1,6 +1,6 @@
-"""Attribute the calls in a ``ThreadPoolExecutor`` to the job that submitted them.
+"""Attribute the calls in a ``ThreadPoolExecutor`` to the job that submitted them, and a thread to the job that started it.
 
-Threads do not inherit context variables, so ``submit()`` is wrapped. The job's own variables are not passed on.
+Threads do not inherit context variables, so ``submit()`` and ``start()`` are wrapped. The job's own variables are not passed on.
 """
 
 from __future__ import annotations
@@ -10,24 +10,35 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
+from threading import Lock, Thread
 from time import monotonic
 from typing import Any
 
 from asgiref.sync import SyncToAsync
 
 from django_belay._compat import cpython
-from django_belay.engine.caller.current import PoolTask, current_job_run, join_submitter, pool_task
+from django_belay.engine.caller.current import (
+    PoolTask,
+    current_job_run,
+    find_caller,
+    join_submitter,
+    pool_task,
+)
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.threads import Starter, Threads, find_starter, starters
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import call_for_handler, is_handling_interrupt
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.run import Run, active_run, current_run
 from django_belay.records.step_history import join_path
 
+_lock = Lock()
+
 
 @cache
 def track_pools() -> None:
-    """Wrap ``ThreadPoolExecutor.submit()``, unless that has been done."""
+    """Wrap ``ThreadPoolExecutor.submit()`` and ``Thread.start()``, unless that has been done."""
+    thread_start = Thread.start
     executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(executor_submit)
@@ -43,7 +54,15 @@ def track_pools() -> None:
             future.add_done_callback(task[0].calls.pool_calls.discard)
         return future
 
+    @wraps(thread_start)
+    def start(self: Thread) -> None:
+        starter = _create_starter(self) or find_starter()
+        if starter:
+            starters.setdefault(self, starter)
+        thread_start(self)
+
     cpython.patch_executor_submit(submit)
+    cpython.patch_thread_start(start)
 
 
 def joined(job_run: DurableRun) -> DurableRun:
@@ -51,6 +70,27 @@ def joined(job_run: DurableRun) -> DurableRun:
     if current_job_run.get() is None and not job_run.root.is_legacy:
         join_submitter()
     return job_run
+
+
+def _create_starter(thread: Thread) -> Starter | None:
+    """Return the caller as the starter of a thread. A pool's threads serve whichever job submits a call."""
+    caller = find_caller()
+    if caller is None or caller[0].has_returned or cpython.is_executor_thread(thread):
+        return None
+    job_run, outer = caller[0], find_sequence(caller[1])
+    with _lock:
+        threads = job_run.threads = job_run.threads or Threads(job_run)
+        threads.may_call |= not thread.daemon
+    sequence = CallSequence(
+        outer=outer,
+        path=outer.path,
+        parents=outer.parents,
+        step=outer.step,
+        is_task=True,
+        counts=outer.counts,
+        tasks=outer.tasks,
+    )
+    return Starter(threads, sequence)
 
 
 def _create_task(function: Any) -> PoolTask | None:
