@@ -111,6 +111,10 @@ class InvalidWorkflow(EnqueueError):
     """A workflow or batch is invalid, for example because of a dependency cycle or a duplicate name."""
 
 
+class KeyConflict(EnqueueError):
+    """A job of another kind holds the unique key, which is not declared as ``Shared`` across kinds."""
+
+
 class InvalidQueue(EnqueueError):
     """A queue's name or options are invalid."""
 

@@ -36,6 +36,7 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.inputs import InputCodec, ModelInputCodec
 from django_belay.inputs.signatures import read_signature, resolve_annotation
+from django_belay.records.key_conflicts import without_caller
 from django_belay.registry import Chunk, JobDefinition, JobOptions, registry
 from django_belay.utils.log import get_logger
 
@@ -109,7 +110,7 @@ class JobFunction(Generic[P, R_co]):
         return _restore, (self.kind, self.options if changed else None)
 
     def using(self, **options: Unpack[RowOptions]) -> JobFunction[P, R_co]:
-        """Return a copy of this job function that enqueues with different options.
+        """Return a copy of this job function that enqueues with different options. ``meta`` is merged by key.
 
         Args:
             **options: ``queue``, ``priority``, ``max_attempts``, ``unique``, ``debounce``, ``serial``,
@@ -135,6 +136,7 @@ class JobFunction(Generic[P, R_co]):
         Raises:
             InvalidInput: An argument is missing, unexpected, of the wrong type, or cannot be stored.
             PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
+            KeyConflict: A job of another kind holds the unique key.
         """
         now = conf.clock().now()
         return JobHandle.of_insertion(insert_many([self._builder(now).make(args, kwargs)], now))
@@ -165,10 +167,10 @@ class JobFunction(Generic[P, R_co]):
         If several databases have a transaction open, this waits only for ``default`` and logs a warning.
         """
         now = conf.clock().now()
-        job = self._builder(now).make(args, kwargs)
+        jobs = without_caller([self._builder(now).make(args, kwargs)])
 
         def insert() -> JobHandle:
-            return JobHandle.of_insertion(insert_many([job], now))
+            return JobHandle.of_insertion(insert_many(jobs, now))
 
         return Deferred.until_commit(
             insert,
@@ -267,8 +269,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       Ignored for workflow members that have dependencies.
     - ``wait_in_place``: How long the job may stay in memory during each wait before it parks.
       Code outside steps does not run again after a wait that ends sooner.
-    - ``unique``: ``True`` to deduplicate by kind and arguments, a key that all kinds share, a callable that
-      computes such a key from the arguments, or a ``Unique``.
+    - ``unique``: ``True`` to deduplicate by kind and arguments, a key, a callable that computes a key
+      from the arguments, or a ``Unique``. If several kinds have the key on purpose, wrap it in ``Shared``.
     - ``debounce``: Collapse calls with the same arguments into one job, which starts this long after
       the last call. A call after the start causes one more run. A ``Debounce`` sets a key and a maximum delay.
     - ``serial``: Run the jobs with the same key one at a time, in order. The key is given as for ``unique``.

@@ -26,6 +26,33 @@ BackoffOption: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
+class Shared:
+    """A key that calls share on purpose, although they would otherwise be kept apart. Use it in place of the key.
+
+    Attributes:
+        key: The key, as you would give it without this class.
+        across: With ``"kinds"``, a job of another kind that holds this unique key makes the call a duplicate,
+            instead of raising ``KeyConflict``.
+    """
+
+    key: str | Callable[..., str] | Literal[True] = field(kw_only=False)
+    across: str | Sequence[str]
+
+
+KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | Shared
+
+
+def get_key(option: KeyOption | None) -> str | Callable[..., str] | Literal[True] | None:
+    """Return a key without its ``Shared`` declaration."""
+    return option.key if isinstance(option, Shared) else option
+
+
+def is_shared(option: KeyOption | None, across: str) -> bool:
+    """Return whether a validated key is declared as shared in this respect."""
+    return isinstance(option, Shared) and across in option.across
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
 class Unique:
     """The ``unique`` option. While a key is in use, enqueueing with it returns the existing job (§5.2).
 
@@ -37,7 +64,7 @@ class Unique:
             deleted, and cannot be combined with ``within``.
     """
 
-    key: str | Callable[..., str] | Literal[True] = field(default=True, kw_only=False)
+    key: KeyOption = field(default=True, kw_only=False)
     within: Duration | None = None
     scope: Literal["incomplete", "always"] = "incomplete"
 
@@ -54,7 +81,7 @@ class Debounce:
     """
 
     delay: Duration = field(kw_only=False)
-    key: str | Callable[..., str] | Literal[True] = True
+    key: KeyOption = True
     max_delay: Duration | None = None
 
 
@@ -96,7 +123,7 @@ class JobOptions:
     wait_in_place: float | None = None
     unique: Unique | None = None
     debounce: Debounce | None = None
-    serial: str | Callable[..., str] | Literal[True] | None = None
+    serial: KeyOption | None = None
     budget: Budget | None = None
     meta: Mapping[str, JSON] = field(default_factory=dict)
     partition_key: str | Callable[..., str] | None = None

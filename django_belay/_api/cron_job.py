@@ -17,7 +17,7 @@ from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.parsing.durations import to_timedelta
-from django_belay.registry import JobDefinition, JobOptions, Unique, registry
+from django_belay.registry import JobDefinition, JobOptions, Shared, Unique, get_key, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
 from django_belay.storage.base.runtime import PAUSE_KEY
 
@@ -98,12 +98,12 @@ def encode_options(entry: CronRow) -> dict[str, Any]:
     """Return a valid schedule's options as JSON. Omit nulls, which the Elixir SDK would use as values."""
     stored = {name: value for name, value in entry.opts.items() if value is not None}
     if "unique" in stored and (unique := _options(entry, registry.find(entry.kind)).unique) is not None:
+        fields: dict[str, Any] = {"across": list(unique.key.across)} if isinstance(unique.key, Shared) else {}
         if unique.within is not None:
-            stored["unique"] = {"key": unique.key, "within": int(to_timedelta(unique.within).total_seconds())}
+            fields["within"] = int(to_timedelta(unique.within).total_seconds())
         elif unique.scope == "always":
-            stored["unique"] = {"key": unique.key, "scope": unique.scope}
-        else:
-            stored["unique"] = unique.key
+            fields["scope"] = unique.scope
+        stored["unique"] = {"key": get_key(unique.key), **fields} if fields else unique.key
     return dict(check_json(stored, path="options", max_depth=MAX_DEPTH))
 
 
@@ -127,7 +127,8 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     if not isinstance(value, dict):
         raise InvalidCron(f"The schedule's input must be a JSON object, got {type(value).__name__}.")
     if definition is None:
-        return build_foreign_job(entry.kind, value, options, now)
+        # Its key can't be declared as shared, so it is shared as in the other SDK's own schedules.
+        return replace(build_foreign_job(entry.kind, value, options, now), own_kinds=())
     if is_encrypted(value):  # Its size was checked before it was encrypted.
         return make_row_builder(definition.kind, replace(options, encrypted=False), now=now).make(value, b"")
     definition.codec.decode(value)
@@ -153,13 +154,17 @@ def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:
 def _parse_unique(value: Any, *, is_registered: bool) -> Unique:
     if isinstance(value, Mapping):
         fields = {name: item for name, item in value.items() if item is not None}
-        if not {"key"} <= fields.keys() <= {"key", "within", "scope"}:
-            raise InvalidCron("A schedule's unique option takes 'key', and optionally 'within' or 'scope'.")
+        if not {"key"} <= fields.keys() <= {"key", "within", "scope", "across"}:
+            raise InvalidCron(
+                "A schedule's unique option takes 'key', and optionally 'within', 'scope' or 'across'."
+            )
+        if "across" in fields:
+            fields["key"] = Shared(fields["key"], across=fields.pop("across"))
         value = Unique(**fields)
     unique = value if isinstance(value, Unique) else Unique(value)
-    if not isinstance(unique.key, str):
+    if not isinstance(get_key(unique.key), str):
         raise InvalidCron("A schedule's unique key must be a string. Set a callable in @job instead.")
-    if not is_registered and unique != Unique(unique.key):
+    if not is_registered and (unique != Unique(unique.key) or isinstance(unique.key, Shared)):
         # Pausing stores the schedule, and a stored object makes the Elixir SDK skip all due schedules.
         raise InvalidCron("A schedule of an unregistered kind accepts only a string as its unique option.")
     return unique

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -24,7 +23,6 @@ from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.enqueueing.keys import Decode, get_identity, keep_former_keys, qualify
 from django_belay.engine.enqueueing.rows import RowBuilder, collect_meta, wrap_insert
-from django_belay.engine.enqueueing.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
@@ -34,7 +32,6 @@ from django_belay.storage.base import Inserted
 
 #: Part of the unique keys of stored jobs, so it must not change.
 _KEY_SALT = "django_belay._api.replayed_enqueues"
-_is_duplicate = attrgetter("duplicate")
 
 
 def make_row_builder(
@@ -74,7 +71,7 @@ def build_foreign_job(
     now: datetime,
     path: str = "input",
     *,
-    decode: Decode = dict,
+    decode: Decode | None = dict,
     copy: bool = True,
 ) -> NewJob:
     """Build a row from a JSON input without validating it against a function's signature."""
@@ -215,10 +212,6 @@ def insert_rows(
     client, jobs = storage_for_client(), keep_former_keys(jobs, find_held_keys)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
-        if any(map(_is_duplicate, inserted)):
-            warn = partial(warn_about_shared_keys, jobs=jobs, inserted=inserted)
-            with suppress(Unavailable):  # A warning is not worth waiting for the journal owner.
-                client.outbox.call_owner(warn) if client.outbox else warn(client.storage)
         if then is None:
             send_job_enqueued(jobs, inserted)
         else:

@@ -19,7 +19,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.containers import copy_value
 from django_belay.parsing import hint_for
 from django_belay.parsing.durations import EXAMPLES, Duration, as_delays, as_seconds, to_delay
-from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
+from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Shared, Unique, get_key, is_shared
 
 if TYPE_CHECKING:
     from django_belay.jobs import JobFunction
@@ -34,9 +34,9 @@ class RowOptions(TypedDict, total=False):
     queue: str
     priority: int
     max_attempts: int | None
-    unique: bool | Key | Unique | None
+    unique: bool | Key | Shared | Unique | None
     debounce: Duration | Debounce | None
-    serial: bool | Key | None
+    serial: bool | Key | Shared | None
     budget: Budget | None
     meta: Mapping[str, Any]
     partition_key: Key | None
@@ -73,6 +73,9 @@ HINTS = {name: f"To set the option, call using({name}=…) on the job function f
 HINTS |= {name: f"Set {name} in @job." for name in OF_THE_CODE}
 HINTS |= dict.fromkeys(("countdown", "eta"), HINTS["run_after"])
 
+#: The values of ``Shared.across``.
+ACROSS = ("kinds",)
+
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024
 # A longer delay is probably in the wrong unit.
@@ -96,6 +99,8 @@ def merge_options(
         # With another key, the run could overlap those of the other calls.
         debounce = replace(base.debounce, delay=overrides["debounce"])
         cleaned["debounce"] = _check_debounce(f"{where}: debounce", debounce)
+    if "meta" in cleaned:
+        cleaned["meta"] = {**base.meta, **cleaned["meta"]}
     merged = replace(base, **cleaned)
     if merged.debounce is not None and (merged.unique or merged.serial):
         other = "unique" if merged.unique else "serial"
@@ -152,16 +157,25 @@ def check_errors(label: str, value: Any) -> Any:
     return tuple(errors)
 
 
-def _check_key(label: str, key: object) -> None:
+def _check_key(label: str, option: Any) -> Any:
+    key = get_key(option)
     if key is not True and not callable(key) and not is_lazy(key) and not (isinstance(key, str) and key):
         raise _invalid(f"{label} key", "a non-empty string, a callable or True", key)
+    if not isinstance(option, Shared):
+        return option
+    across = tuple(option.across) if isinstance(option.across, list | tuple) else (option.across,)
+    if not across or not all(one in ACROSS for one in across):
+        raise _invalid(f"{label}: across", " or ".join(map(repr, ACROSS)), option.across)
+    if key is True and "kinds" in across:
+        raise ConfigurationError(f"{label}: a key that kinds share must be a string or a callable.")
+    return replace(option, across=across)
 
 
 def _check_unique(label: str, value: Any) -> Unique | None:
     if value is None or value is False:
         return None
     unique = value if isinstance(value, Unique) else Unique(value)
-    _check_key(label, unique.key)
+    unique = replace(unique, key=_check_key(label, unique.key))
     if unique.scope not in ("incomplete", "always"):
         raise _invalid(f"{label}.scope", "'incomplete' or 'always'", unique.scope)
     if unique.within is None:
@@ -178,7 +192,11 @@ def _check_debounce(label: str, value: Any) -> Debounce | None:
     if value is None or value is False:
         return None
     debounce = value if isinstance(value, Debounce) else Debounce(value)
-    _check_key(label, debounce.key)
+    debounce = replace(debounce, key=_check_key(label, debounce.key))
+    if is_shared(debounce.key, "kinds"):
+        raise ConfigurationError(
+            f"{label}: kinds cannot share this key, because a run serves only one of them."
+        )
     delay, max_delay = as_seconds(debounce.delay), as_seconds(debounce.max_delay)
     if delay is None or not 0 <= delay <= MAX_DEBOUNCE_S:
         raise _invalid(label, f"a Debounce or a delay of zero to a year ({EXAMPLES})", value)
@@ -190,8 +208,7 @@ def _check_debounce(label: str, value: Any) -> Debounce | None:
 def _check_serial(label: str, value: Any) -> Any:
     if value is None or value is False:
         return None
-    _check_key(label, value)
-    return value
+    return _check_key(label, value)
 
 
 def _check_budget(label: str, value: Any) -> Budget | None:

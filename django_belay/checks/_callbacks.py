@@ -1,24 +1,22 @@
 """Checks that the project's handlers and callable options accept the arguments that they will get.
 
-These are warnings, because a project works until such a function is first needed.
+Most are warnings, because a project works until such a function is first needed.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from django.core import checks
 
+from django_belay.engine.enqueueing.placeholders import find_placeholders, list_parameters
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.signatures import read_signature
-from django_belay.registry import JobDefinition, Registry, select_arguments
+from django_belay.registry import Debounce, JobDefinition, Registry, Unique, get_key, select_arguments
 
 _KEY_OPTIONS = ("unique", "debounce", "serial", "partition_key")
-#: The name in a placeholder such as ``{order_id}``, ``{order.id}`` or ``%(order_id)s``.
-_PLACEHOLDER = re.compile(r"(?:\{|%\()\s*(\w+)")
 
 
 def check_call(label: str, function: Any, /, *args: str, **kwargs: None) -> Iterator[checks.CheckMessage]:
@@ -42,7 +40,8 @@ def check_options(job: JobDefinition) -> Iterator[checks.CheckMessage]:
     options, parameters = job.options, job.codec.call_signature.parameters
     yield from check_call(f"The backoff of job {job.kind!r}", options.backoff, "attempt")
     for name in _KEY_OPTIONS:
-        key = getattr(option := getattr(options, name), "key", option)
+        option = getattr(options, name)
+        key = get_key(option.key if isinstance(option, Unique | Debounce) else option)
         if isinstance(key, str):
             yield from _check_constant_key(job, name, key)
         if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
@@ -52,16 +51,17 @@ def check_options(job: JobDefinition) -> Iterator[checks.CheckMessage]:
 
 def _check_constant_key(job: JobDefinition, option: str, key: str) -> Iterator[checks.CheckMessage]:
     """Report a key that names a parameter, by itself or in a placeholder. A key is never filled in."""
-    parameters = {*job.codec.parameters, *job.codec.call_signature.parameters}
-    names = [name for name in dict.fromkeys([key, *_PLACEHOLDER.findall(key)]) if name in parameters]
+    parameters = list_parameters(job)
+    is_bare = key in parameters
+    names = [key] if is_bare else list(dict.fromkeys(find_placeholders(key, parameters).values()))
     if names:
         example = key if "{" in key else _suggest_key(job, option, names)
-        yield checks.Warning(
+        yield checks.Error(
             f"The key {key!r} in the {option} option of job {job.kind!r} is a constant, so all calls share it, "
             f"whatever their {' and '.join(names)}.",
-            hint=f"To make the key depend on the arguments, use a function: lambda {', '.join(names)}: f{example!r}. "
-            "If all calls should share the key, silence this check.",
-            id="belay.W043",
+            hint=f"To make the key depend on the arguments, use a function: lambda {', '.join(names)}: f{example!r}."
+            + (" If all calls should share the key, silence this check." if is_bare else ""),
+            id="belay.E043",
         )
 
 

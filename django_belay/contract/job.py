@@ -45,6 +45,10 @@ class NewJob:
     parent_id: int | None = None
     budget_usd_micros: int | None = None
     budget_tokens: int | None = None
+    #: Unless this is empty, only a job of one of these kinds can make this one a duplicate. It is not stored.
+    own_kinds: tuple[str, ...] = ()
+    #: Whether a caller sees the insert's errors. See ``records/key_conflicts.py``.
+    has_caller: bool = True
 
 
 # Not frozen or keyword-only: every claim builds these from tuples, and either option makes that slower.

@@ -41,6 +41,7 @@ from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
+from django_belay.records.key_conflicts import without_caller
 from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.rollups import JournalRollups
@@ -123,6 +124,7 @@ class JournalClient:
         hooks_need_jobs_now = bool(db.after_insert_hooks) and not active_run()
         if not in_transaction or hooks_need_jobs_now:
             return Insertion(insert())
+        write = replace(write, jobs=without_caller(write.jobs))
         deferred = JoiningDeferred.until_commit(insert, using=self.session.alias, description=str(write))
         deferred.job_ids = frozenset(write.ids)
         return Insertion(results, deferred, is_debounced=write.is_debounced)

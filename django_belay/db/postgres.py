@@ -362,14 +362,20 @@ class PostgresClient:
             insert = partial(self.storage.insert_workflow, jobs, workflow_id, now=now)
             has_keys = any(job.unique_key is not None for job in jobs)
             inserted = atomically(self.session, lambda _: insert()) if has_keys else insert()
-        elif len(jobs) <= CHUNK:  # The statement sorts its own rows.
-            inserted = self.storage.insert_jobs(jobs, now=now)
+        elif len(jobs) > 1 and any(job.own_kinds for job in jobs):  # KeyConflict must undo the other rows.
+            with self._savepoint():
+                inserted = self._insert_jobs(jobs, now)
         else:
-            inserted = atomically(self.session, lambda _: self._insert_chunks(jobs, now))
+            inserted = self._insert_jobs(jobs, now)
         if write.is_debounced:
             return self._merge_calls(jobs, inserted, then)
         then(inserted)
         return Insertion(inserted)
+
+    def _insert_jobs(self, jobs: Sequence[NewJob], now: datetime) -> list[Inserted]:
+        if len(jobs) <= CHUNK:  # The statement sorts its own rows.
+            return self.storage.insert_jobs(jobs, now=now)
+        return atomically(self.session, lambda _: self._insert_chunks(jobs, now))
 
     def _savepoint(self) -> AbstractContextManager[object]:
         """Keep the caller's transaction, if there is one, usable after an insert is rejected."""

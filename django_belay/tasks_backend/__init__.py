@@ -25,7 +25,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, JobNotFound
 from django_belay.parsing.durations import Duration
-from django_belay.registry import BackoffOption, JobOptions, Unique, registry
+from django_belay.registry import BackoffOption, JobOptions, Shared, Unique, registry
 from django_belay.storage.base import Inserted
 from django_belay.tasks_backend._compat import (
     AnyResult,
@@ -71,8 +71,8 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
 
     # Some values are unhashable, so these fields are compared but not hashed.
     max_attempts: int | None = field(default=None, hash=False)
-    unique: bool | str | Unique | None = field(default=None, hash=False)
-    serial: bool | str | Callable[..., str] | None = field(default=None, hash=False)
+    unique: bool | str | Shared | Unique | None = field(default=None, hash=False)
+    serial: bool | str | Callable[..., str] | Shared | None = field(default=None, hash=False)
     budget: Budget | None = field(default=None, hash=False)
     meta: Mapping[str, JSON] | None = field(default=None, hash=False)
     partition_key: str | None = field(default=None, hash=False)
@@ -113,6 +113,8 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
             if name not in (*_DJANGO_OPTIONS, *ROW_OPTIONS):
                 hint = " Set it in @task." if name in CODE_OPTIONS else ""
                 raise TypeError(f"{self.module_path}.using() does not accept the option {name!r}.{hint}")
+        if self.meta and isinstance(options.get("meta"), Mapping):
+            options["meta"] = {**self.meta, **options["meta"]}
         return replace(self, **{name: value for name, value in options.items() if value is not None})
 
 
@@ -176,6 +178,14 @@ class BelayBackend(BaseTaskBackend):
                 worker_ids=[],
             )
 
+        def find_existing(holder: Inserted) -> AnyResult:
+            try:
+                return self.get_result(str(holder.job_id))
+            except TaskResultDoesNotExist:  # The job is not a task, or only its key has been kept.
+                is_done = holder.state == "succeeded"
+                status = TaskResultStatus.SUCCESSFUL if is_done else TaskResultStatus.READY
+                return replace(result(holder.job_id), status=status)
+
         returned: list[AnyResult] = []
 
         def send_signals(inserted: Sequence[Inserted]) -> None:
@@ -183,12 +193,12 @@ class BelayBackend(BaseTaskBackend):
                 for signal in task_signals("task_enqueued"):
                     signal.send(sender=type(self), task_result=result(inserted[0].job_id))
             elif returned:  # The journal backend detects duplicates only after the commit.
-                existing = self.get_result(str(inserted[0].job_id))
+                existing = find_existing(inserted[0])
                 update_result(returned[0], **{f.name: getattr(existing, f.name) for f in fields(existing)})
             enqueue.send_job_enqueued([job], inserted)
 
         (row,) = enqueue.insert_many([job], now, then=send_signals).results
-        returned.append(self.get_result(str(row.job_id)) if row.duplicate else result(row.job_id))
+        returned.append(find_existing(row) if row.duplicate else result(row.job_id))
         return returned[0]
 
     def get_result(self, result_id: str) -> AnyResult:

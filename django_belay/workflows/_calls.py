@@ -53,6 +53,12 @@ class ForeignCall:
     input: Mapping[str, JSON]
     options: JobOptions
     _extra: Mapping[str, JSON] = field(default_factory=dict, repr=False)
+    _inherits_unique: bool = field(default=False, repr=False)
+
+    @property
+    def child_options(self) -> JobOptions:
+        """The options for a child job, which can't have the ``unique`` key of the kind's definition."""
+        return replace(self.options, unique=None) if self._inherits_unique else self.options
 
     def with_argument(self, name: str, value: Any) -> ForeignCall:
         """Return the call with an extra argument, unless the input sets it or is already encrypted."""
@@ -60,11 +66,10 @@ class ForeignCall:
 
     def row(self, now: datetime, *, path: str, copy: bool = True) -> NewJob:
         """Validate the input and return the row to insert."""
-        # Callable unique and partition keys receive only the caller's own arguments.
         input = {**self._extra, **self.input}
-        return enqueue.build_foreign_job(
-            self.kind, input, self.options, now, path, decode=lambda _: self.input, copy=copy
-        )
+        # The key functions of an unregistered kind receive only the caller's own arguments.
+        decode = None if self.kind in registry else lambda _: self.input
+        return enqueue.build_foreign_job(self.kind, input, self.options, now, path, decode=decode, copy=copy)
 
 
 AnyCall: TypeAlias = Call | ForeignCall
@@ -87,14 +92,16 @@ def call_kind(
 
     The options are the same as for ``JobFunction.using()``. Methods that also take inputs, such as
     ``ctx.spawn_many()``, use ``input`` as the defaults for each of them.
+
+    If the kind is registered, its options are the defaults, except ``debounce`` and, for a child job, ``unique``.
     """
     check_name("kind", kind)
     if input is not None:
         enqueue.check_mapping(input)
     definition = registry.find(kind)
-    defaults = JobOptions(encrypted=definition is not None and definition.options.encrypted)
+    defaults = JobOptions() if definition is None else replace(definition.options, debounce=None)
     merged = merge_options(defaults, options, where=f"call_kind({kind!r})", allowed=OF_THE_ROW)
-    return ForeignCall(kind, input or {}, merged)
+    return ForeignCall(kind, input or {}, merged, _inherits_unique="unique" not in options)
 
 
 def foreign_rows(call: ForeignCall, inputs: Iterable[Mapping[str, JSON]], now: datetime) -> Iterator[NewJob]:

@@ -419,7 +419,7 @@ def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool
 def test_constant_key_that_names_a_parameter(options: dict[str, Any], hint: str | None) -> None:
     main = job(kind="a.main", **options)(lambda ctx, order_id, shop=None: None)
     main.using(partition_key="order_id")  # This key may be data.
-    message = check_settings().get("belay.W043")
+    message = check_settings().get("belay.E043")
     assert message is None if hint is None else message and hint in message.hint
 
 

@@ -74,6 +74,7 @@ def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any]
         meta_sources=(),
         now=services.clock.now(),
         registry=services.registry,
+        is_follow_up=True,
     )
     return builder.make(
         value,

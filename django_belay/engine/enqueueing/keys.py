@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 from django_belay.contract.admission import Partition
 from django_belay.contract.encryption import DIGEST_PREFIX, Key, decrypt_if_needed, is_encrypted, keyed_digest
@@ -19,12 +19,13 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.uniqueness import DERIVED_PREFIX
+from django_belay.engine.enqueueing.placeholders import find_placeholders, has_placeholder, list_parameters
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.legacy import list_withheld
 from django_belay.inputs.signatures import read_defaults, select_accepted
 from django_belay.records.reserved import IDENTITY_PREFIX, SERIAL_KEY
-from django_belay.registry import JobDefinition, Registry
+from django_belay.registry import JobDefinition, KeyOption, Registry, get_key
 
 #: The limit for unique keys. An index entry holds 2,704 bytes, and an identity and a time window add to a key.
 MAX_KEY_BYTES = 2_000
@@ -32,7 +33,6 @@ MAX_KEY_BYTES = 2_000
 _STORED = re.compile(rf"\$|{DERIVED_PREFIX}[0-9a-f]{{64}}")
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
-KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | None
 
 
 class MovedKey(str):
@@ -123,7 +123,7 @@ class CallKeys:
         """The kind's definition. Read it only if needed, because an unknown kind loads the extensions' tasks."""
         return self._registry.find(self._kind)
 
-    def get(self, name: str, option: KeyOption, input: dict[str, Any]) -> str | None:
+    def get(self, name: str, option: KeyOption | None, input: dict[str, Any]) -> str | None:
         """Return a call's key for the option ``name``, which is ``True``, a string or a callable.
 
         ``True`` gives a digest of the kind and the arguments. Calls with different identities never share a key.
@@ -131,9 +131,10 @@ class CallKeys:
         Raises:
             InvalidInput: The key is invalid.
         """
-        if option is True:
-            return self._derive(self._get_kinds()[0], input, self._secrets)
-        key = self.evaluate(name, option, input)
+        chosen = get_key(option)
+        if chosen is True:
+            return self._derive(self.get_kinds()[0], input, self._secrets)
+        key = self.evaluate(name, chosen, input)
         size = len(key.encode()) if key is not None and name == "unique" else 0
         if size > MAX_KEY_BYTES:
             raise InvalidInput(
@@ -145,21 +146,21 @@ class CallKeys:
             return with_former(qualify(key, self._identity), {old: old for old in former})
         return key and qualify(key, self._identity)
 
-    def list_former_keys(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[str]:
+    def list_former_keys(self, option: KeyOption | None, key: str, input: dict[str, Any]) -> list[str]:
         """Like ``list_former_kinds_and_keys()``, for the options whose chosen keys are shared by all kinds."""
-        if option is True:
+        if get_key(option) is True:
             return [old for _, old in self.list_former_kinds_and_keys(option, key, input)]
         return list_versions(key)[1:]
 
     def list_former_kinds_and_keys(
-        self, option: KeyOption, key: str, input: dict[str, Any]
+        self, option: KeyOption | None, key: str, input: dict[str, Any]
     ) -> list[tuple[str, str]]:
         """Return the kind and key of a call under each alias, older encryption key and earlier release.
 
         ``key`` is the result of ``get()``.
         """
-        kinds = self._get_kinds()
-        if option is not True:
+        kinds = self.get_kinds()
+        if get_key(option) is not True:
             return [*product(kinds, list_versions(key))][1:]
         secrets = [[secret] for secret in self._secrets] if self._is_secret(input) else [[]]
         return [(kind, self._derive(kind, input, one)) for kind, one in [*product(kinds, secrets)][1:]]
@@ -206,6 +207,21 @@ class CallKeys:
                     former[old] = old
         return with_former(result, former)
 
+    def refuse_placeholders(self, name: str, key: str, input: dict[str, Any]) -> None:
+        """Raise ``InvalidInput`` if a call's key has a parameter's placeholder that its arguments didn't put there."""
+        if not has_placeholder(key):
+            return
+        definition = self._definition
+        arguments = decrypt_if_needed(input, self._secrets) if definition else input
+        parameters = {*arguments, *(list_parameters(definition) if definition else ())}
+        for placeholder, parameter in find_placeholders(key, parameters).items():
+            if json_text(placeholder)[1:-1] not in json_text(arguments):
+                raise InvalidInput(
+                    f"the key contains the text {placeholder!r}, which is not filled in, so calls with any "
+                    f"{parameter} would share it; use a function that returns an f-string instead",
+                    path=name,
+                )
+
     def _list_arguments(self, function: Callable[..., str], input: dict[str, Any]) -> list[Mapping[str, Any]]:
         """Return the arguments for a key function, followed by any others that earlier releases passed to it.
 
@@ -229,7 +245,8 @@ class CallKeys:
             return input
         return self._definition.codec.decode(decrypt_if_needed(input, self._secrets))
 
-    def _get_kinds(self) -> tuple[str, ...]:
+    def get_kinds(self) -> tuple[str, ...]:
+        """Return the current kind, followed by its aliases."""
         definition = self._definition
         return (definition.kind, *definition.aliases) if definition else (self._kind,)
 

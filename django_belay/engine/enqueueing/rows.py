@@ -39,7 +39,17 @@ from django_belay.parsing.durations import as_seconds, to_timedelta
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
 from django_belay.records.reserved import SERIAL_KEY, SHARED_KEY, copy_meta
-from django_belay.registry import Debounce, JobDefinition, JobOptions, Registry, Unique, registry
+from django_belay.registry import (
+    Debounce,
+    JobDefinition,
+    JobOptions,
+    KeyOption,
+    Registry,
+    Unique,
+    get_key,
+    is_shared,
+    registry,
+)
 from django_belay.storage.base import Inserted
 
 _OPEN_ARRAY, _OPEN_OBJECT = b"[{"
@@ -97,7 +107,8 @@ def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterat
 class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
-    See ``CallKeys`` for ``decode``.
+    See ``CallKeys`` for ``decode``. With ``is_follow_up``, the row follows from a job that was already accepted, so a
+    placeholder in a key doesn't prevent it.
 
     Attributes:
         is_constant: Whether the rows depend only on the kind, the options, the settings and their input.
@@ -112,7 +123,10 @@ class RowBuilder:
         now: datetime,
         decode: Decode | None = None,
         registry: Registry = registry,
+        *,
+        is_follow_up: bool = False,
     ) -> None:
+        self._is_follow_up = is_follow_up
         self._limits = limits
         self._options = options
         self._now = now
@@ -174,6 +188,7 @@ class RowBuilder:
             stored = self._keys.add_partition(self._input_partition, passed, stored)
         job = NewJob(self._kind, options.queue, stored, self._meta, **self._shared, **fields)
         job.partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
+        self._check_key("partition_key", job.partition_key, value)
         if options.unique:
             job = self._make_unique(job, options.unique, value)
         if options.debounce:
@@ -182,12 +197,23 @@ class RowBuilder:
             job = self._make_serial(job, value)
         return job
 
+    def _get_key(self, name: str, option: KeyOption | None, value: dict[str, Any]) -> str | None:
+        key = self._keys.get(name, option, value)
+        self._check_key(name, key, value)
+        return key
+
+    def _check_key(self, name: str, key: str | None, value: dict[str, Any]) -> None:
+        if key and not self._is_follow_up:
+            self._keys.refuse_placeholders(name, key, value)
+
     # Each of these leaves the row as it is if the option's function returns None for the call.
 
     def _make_unique(self, job: NewJob, unique: Unique, value: dict[str, Any]) -> NewJob:
-        key = self._keys.get("unique", unique.key, value)
+        key = self._get_key("unique", unique.key, value)
         if not key:
             return job
+        if get_key(unique.key) is not True and not is_shared(unique.key, "kinds"):
+            job.own_kinds = self._keys.get_kinds()
         former_keys = self._keys.list_former_keys(unique.key, key, value)
         if unique.within is None:
             job.unique_mode = unique.scope
@@ -201,7 +227,7 @@ class RowBuilder:
 
     def _make_debounced(self, job: NewJob, debounce: Debounce, value: dict[str, Any]) -> NewJob:
         """Return the row of a call of a debounced job. See ``records/debounce.py``."""
-        key = self._keys.get("debounce", debounce.key, value)
+        key = self._get_key("debounce", debounce.key, value)
         if not key:
             return job
         delay = as_seconds(debounce.delay) or 0
@@ -221,7 +247,7 @@ class RowBuilder:
 
     def _make_serial(self, job: NewJob, value: dict[str, Any]) -> NewJob:
         """Return a row that waits in its serial key's line. See ``records/lines.py``."""
-        key = self._keys.get("serial", self._options.serial, value)
+        key = self._get_key("serial", self._options.serial, value)
         if not key:
             return job
         former_keys = self._keys.list_former_keys(self._options.serial, key, value)
@@ -253,7 +279,7 @@ class ForeignSpawnable(Protocol):
     def input(self) -> Mapping[str, JSON]: ...
 
     @property
-    def options(self) -> JobOptions: ...
+    def child_options(self) -> JobOptions: ...
 
 
 ChildJob: TypeAlias = Spawnable | ForeignSpawnable | str
@@ -282,7 +308,7 @@ class ChildRowBuilder:
             meta_sources=options.meta_sources,
             now=now,
             registry=registry,
-            decode=self._definition.codec.decode if self._definition else dict,
+            decode=self._definition.codec.decode if self._definition else None,
         )
 
     def make(self, arguments: Mapping[str, Any], *, path: str, **fields: Any) -> NewJob:
@@ -308,7 +334,7 @@ def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition
     if isinstance(job, Spawnable):
         return (job.definition.kind, job.definition, job.options)
     if isinstance(job, ForeignSpawnable):
-        return (job.kind, None, job.options)
+        return (job.kind, None, job.child_options)
     raise TypeError(f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}.")
 
 

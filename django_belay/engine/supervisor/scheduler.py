@@ -14,10 +14,10 @@ from typing import TypeAlias
 from django_belay.contract.job import JSON, NewJob
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.enqueueing.keys import keep_former_keys
-from django_belay.engine.enqueueing.shared_keys import warn_about_shared_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
 from django_belay.parsing.cron import CATCH_UP, ON_TIME, CatchUp, Interval, due_slots, parse_schedule
+from django_belay.records.key_conflicts import without_caller
 from django_belay.records.reserved import CRON_SCOPE
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, Storage
 
@@ -204,7 +204,7 @@ class Scheduler:
     def _fire_slots(
         self, entry: CronRow, slots: list[datetime], last: datetime | None, now: datetime
     ) -> list[FiredSlot]:
-        [job] = keep_former_keys([self._build(entry, now)], self._storage.find_held_keys)
+        [job] = keep_former_keys(without_caller([self._build(entry, now)]), self._storage.find_held_keys)
         fired = []
         for slot in slots:
             # Always submit the newest slot. If another SDK fired it, this records it as the schedule's last
@@ -215,7 +215,6 @@ class Scheduler:
             if inserted is not None:
                 fired.append(FiredSlot(name=entry.name, slot=slot, inserted=inserted))
                 _log_fired(entry, slot, inserted)
-                warn_about_shared_keys(self._storage, [job], [inserted])
         return fired
 
     def _initial_time(self, entry: CronRow, last: datetime | None, now: datetime) -> datetime:

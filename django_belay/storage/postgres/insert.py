@@ -14,6 +14,7 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, JobNotFound
 from django_belay.records.debounce import is_next
+from django_belay.records.key_conflicts import check_holder
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.lines import LineMixin, list_lines
@@ -154,9 +155,10 @@ def _is_plain_unique(job: NewJob) -> bool:
 def _insert_unique(run: Run, job: NewJob, *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
     params = _build_shared_params(job, pokes, now)
     params.update(input=json_text(job.input), unique_key=job.unique_key, unique_mode=job.unique_mode)
-    if not (rows := run("insert_unique", params)):
-        return insert_rows(run, [job], pokes=pokes, now=now)
-    return [Inserted(job_id=job_id, state=state, duplicate=duplicate) for job_id, state, duplicate in rows]
+    for job_id, state, holder_kind in run("insert_unique", params):
+        if holder_kind is None or check_holder(job, job_id, holder_kind, now=now) is None:
+            return [Inserted(job_id=job_id, state=state, duplicate=holder_kind is not None)]
+    return insert_rows(run, [job], pokes=pokes, now=now)
 
 
 def _run_insert(run: Run, name: str, params: Params) -> Rows:
@@ -176,24 +178,28 @@ def insert_rows(
     new_workflow: str | None = None,
 ) -> list[Inserted]:
     results: dict[int, Inserted] = {}
-    pending = list(range(len(jobs)))
+    pending = {n: _build_row(job) for n, job in enumerate(jobs)}
     payloads = notify.build_payloads(pokes)
     params = {"poked": list(payloads), "pokes": list(payloads.values()), "now": now, **parent.params}
     for _ in range(MAX_TRIES):
-        params["rows"] = json_text([_build_row(jobs[n]) for n in pending])
+        params["rows"] = json_text(list(pending.values()))
         if not (rows := _run_insert(run, "insert_jobs", {**params, "new_workflow": new_workflow})):
             raise duplicate_workflow_error(new_workflow) if new_workflow else JobNotFound(parent.job_id)
         new_workflow = None  # A retry would find the members that were just inserted.
-        for n, (job_id, added, holder_id, holder_state, _) in zip(pending, rows, strict=True):
+        for n, (job_id, added, holder_id, holder_state, holder_kind, _) in zip(pending, rows, strict=True):
             if added:
-                results[n] = Inserted(job_id=job_id, state=jobs[n].state)
-            elif holder_id is not None:
+                results[n] = Inserted(job_id=job_id, state=pending[n]["state"])
+            elif holder_id is None:
+                continue
+            elif error := check_holder(jobs[n], holder_id, holder_kind, now=now):
+                pending[n] |= {"state": "failed", "errors": [error], "unique_key": None, "unique_mode": None}
+            else:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)
-        pending = [n for n in pending if n not in results]
+        pending = {n: row for n, row in pending.items() if n not in results}
         if not pending:
             return [results[n] for n in range(len(jobs))]
     raise Conflict(
-        f"Could not insert the job with key {_get_key(jobs[pending[0]])!r} or find its duplicate after "
+        f"Could not insert the job with key {_get_key(jobs[min(pending)])!r} or find its duplicate after "
         f"{MAX_TRIES} tries (jobs affected: {len(pending)}). If this happens again, "
         "check that the sequence of belay_jobs.id is not behind the table's highest ID."
     )

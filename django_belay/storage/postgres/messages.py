@@ -9,6 +9,7 @@ from functools import partial
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
 from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
+from django_belay.records.key_conflicts import check_holder
 from django_belay.records.messages import Inbox, get_first_id, message_record
 from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.storage.base import Inserted, NewStep
@@ -56,6 +57,8 @@ class MessageMixin(SignalMixin, LineMixin):
             if wake:
                 self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
             return inserted
+        if start and holder:
+            check_holder(start, get_first_id(holder), holder.kind, now=now)
         if wake:
             params |= signal_params(inbox.scope, MESSAGE_SIGNAL, None, poke=self.poke, now=now)
             rows, _, woken = self.session.run_together(["put_message", "lock_scope", "put_signal"], params)

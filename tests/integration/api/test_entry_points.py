@@ -159,14 +159,8 @@ def test_table_reaches_every_function_that_creates_jobs(clock):
 def test_exceptions_are_in_the_reference():
     reference = " ".join((ROOT / "docs/reference/job-rules.md").read_text(encoding="utf-8").split())
     sentences = [one.reference for one in exceptions.EXCEPTIONS]
-    sentences += [exceptions.REPLACES_META, exceptions.RUN_NOW, exceptions.SPAWN_SURVIVES]
+    sentences += [exceptions.RUN_NOW, exceptions.SPAWN_SURVIVES]
     assert [sentence for sentence in sentences if sentence not in reference] == []
-
-
-@pytest.mark.django_db
-def test_using_replaces_meta():
-    function = job(kind="entry.tagged", meta={"team": "red"})(lambda: None)
-    assert function.using(meta={"size": 1}).enqueue().job.meta == {"size": 1}
 
 
 def capture_language():

@@ -1,22 +1,19 @@
-"""Keys derived from arguments, and the warning about keys that kinds share."""
+"""Keys derived from arguments."""
 
 import hashlib
 from datetime import timedelta
 
 import pytest
-from django.db import transaction
 
 from django_belay import Unique, enqueue_job, job, schedules
-from django_belay.testing import Crons, drain, override_belay
+from django_belay.testing import drain, override_belay
 from tests.app import jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
 
 
 @pytest.fixture
-def bill(monkeypatch):
-    monkeypatch.setattr("django_belay.engine.enqueueing.shared_keys._warned_kinds", set())
-
+def bill():
     @job(kind="unique.bill", aliases=["unique.old"], unique=True)
     def bill(number: int, rate: float = 1, notes=None): ...
 
@@ -55,30 +52,3 @@ def test_key_of_an_encrypted_job_depends_on_the_encryption_key():
         assert first == secret.enqueue(1234) == schedules.run_now("secret")
     with override_belay(ENCRYPTION_KEYS=[b"b" * 32]):
         assert first != secret.enqueue(1234)
-
-
-def test_holder_of_another_kind_is_reported_once(bill, caplog):
-    holder = bill.using(unique="order-7").enqueue(7)
-    assert bill.using(unique="order-7").enqueue(7) == holder
-    assert not caplog.messages
-    for _ in range(2):
-        with transaction.atomic():
-            duplicate = jobs.plain.using(unique="order-7").enqueue(7)
-        assert duplicate == holder
-    (message,) = caplog.messages
-    assert f"{jobs.plain.kind!r} was not enqueued because job {holder.id} of kind 'unique.bill'" in message
-
-
-def test_holder_with_a_former_kind_is_not_reported(caplog):
-    holder = enqueue_job("unique.before", {}, unique="key")
-    assert job(kind="unique.after", aliases=["unique.before"], unique="key")(lambda: None).enqueue() == holder
-    assert not caplog.messages
-
-
-def test_schedule_reports_a_holder_of_another_kind(bill, caplog, belay_clock):
-    holder = bill.using(unique="order-7").enqueue(7)
-    crons = Crons()
-    schedules.put("plain", "* * * * *", jobs.plain, input={"number": 1}, unique="order-7")
-    belay_clock.advance(60)
-    assert crons.fire() == [holder]
-    assert "of kind 'unique.bill' holds its unique key" in caplog.text

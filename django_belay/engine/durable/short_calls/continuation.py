@@ -32,7 +32,7 @@ from django_belay.records.run_rules import JSONB_KEYS
 from django_belay.records.schedule import describe_schedule, inherits_schedule
 from django_belay.records.shared_budget import shares_budget
 from django_belay.records.step_history import find_foreign_step
-from django_belay.registry import JobOptions
+from django_belay.registry import JobOptions, get_key
 from django_belay.storage.base import Storage
 
 
@@ -107,7 +107,12 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
         encrypted=is_encrypted(job.input) or definition.options.encrypted,
     )
     builder = RowBuilder(
-        definition.kind, options, limits=services.options, meta_sources=(), now=services.clock.now()
+        definition.kind,
+        options,
+        limits=services.options,
+        meta_sources=(),
+        now=services.clock.now(),
+        is_follow_up=True,
     )
     value, data = definition.codec.encode_json(
         (),
@@ -117,7 +122,7 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
         max_bytes=services.options.max_input_bytes,
     )
     serial = definition.options.serial
-    if callable(serial) and SERIAL_KEY in meta:
+    if callable(get_key(serial)) and SERIAL_KEY in meta:
         keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)
         old, new = (list_versions(keys.get("serial", serial, one) or "") for one in (job.input, value))
         is_computed = meta[SERIAL_KEY] in map(digest_key, old)  # Otherwise using() has chosen the key.

@@ -16,7 +16,7 @@ _NAMES: Final = (
     "InvalidCron", "InvalidInput", "InvalidQueue", "InvalidWorkflow", "JobNotFound", "JournalError",
     "JournalFull", "JournalLocked", "NotSupportedByProfile", "PayloadErased", "PayloadTooLarge", "SchemaError",
     "SchemaMissing", "SchemaTooOld", "StorageError", "Unavailable", "UnknownKind", "UnsupportedFormat",
-    "WorkflowNotFound", "NoRecipient", "ApprovalNotPending",
+    "WorkflowNotFound", "NoRecipient", "ApprovalNotPending", "KeyConflict",
 )  # fmt: skip
 _CLASSES: Final[dict[str, type[BelayError]]] = {name: getattr(exceptions, name) for name in _NAMES}
 _RESULTS: Final = build_codec(list[AckResult | None], where="AckGroupError.results")

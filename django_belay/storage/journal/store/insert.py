@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
@@ -12,6 +13,7 @@ from django_belay.contract.workflow_graph import duplicate_member_error, duplica
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.records import replacement
 from django_belay.records.debounce import is_next
+from django_belay.records.key_conflicts import check_holder
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
 from django_belay.storage.base import Inserted, NewStep
@@ -186,19 +188,28 @@ class Inserter:
                 self._remember(job, reserved)
                 return Inserted(job_id=reserved, state=existing_state)
         _check_texts(job)
-        holder = self._find_duplicate(job)
+        holder = self._find_key_holder(job)
+        error = None
         if holder is not None:
-            state = self.get_state(holder)
-            assert state is not None
-            # The first link of a job that has continued is kept for as long as the job is.
-            first_id = get_first_id(row_to_job(held)) if (held := txn.indexes.open.get(holder)) else holder
-            return Inserted(job_id=first_id if txn.has(first_id) else holder, state=state, duplicate=True)
+            duplicate = self._describe_holder(holder)
+            if job.own_kinds:
+                error = check_holder(job, duplicate.job_id, txn.get(holder)["kind"], now=txn.now)
+            if error is None:
+                return duplicate
+            job = replace(job, unique_key=None, unique_mode=None)
+        if job.cron_name is not None and job.cron_slot is not None:
+            slot = (job.cron_name, floor_ms(job.cron_slot))
+            if (holder := self._slots.get(slot) or txn.indexes.find_slot(*slot)) is not None:
+                return self._describe_holder(holder)
         id_map = txn.memory.ids
         if reserved is None and not self._has_serial_jobs and get_serial_key(job.meta):
             self._has_serial_jobs = True
             id_map.end_block()  # The IDs order the line, and clients may have taken higher ones.
         job_id = id_map.allocate(txn.now_ms) if reserved is None else reserved
         row = _build_row(job, job_id, txn)
+        if error is not None:
+            row.update({"state": "failed", "errors": [error], "finished_at": txn.now_ms})
+            txn.force_extended = True  # A core job can't start out as failed.
         check_numbers(row)
         check_payloads(row["input"], row["meta"])
         if not is_next(job.unique_key) or (row := merge_call(txn, row))["id"] == job_id:
@@ -208,17 +219,21 @@ class Inserter:
             txn.queues_due.add(row["queue"])
         return Inserted(job_id=row["id"], state=row["state"], duplicate=row["id"] != job_id)
 
-    def _find_duplicate(self, job: NewJob) -> int | None:
-        """Return the ID of the job that already has this job's unique key or schedule slot (§5.2)."""
+    def _describe_holder(self, holder: int) -> Inserted:
+        txn, state = self._txn, self.get_state(holder)
+        assert state is not None
+        # The first link of a job that has continued is kept for as long as the job is.
+        first_id = get_first_id(row_to_job(held)) if (held := txn.indexes.open.get(holder)) else holder
+        return Inserted(job_id=first_id if txn.has(first_id) else holder, state=state, duplicate=True)
+
+    def _find_key_holder(self, job: NewJob) -> int | None:
+        """Return the ID of the job that already has this job's unique key (§5.2)."""
         key, indexes = job.unique_key, self._txn.indexes
         holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
             holder_id = self._txn.find_key_holder(key)
         elif key is not None and job.unique_mode in WINDOWED:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
-        if holder_id is None and job.cron_name is not None and job.cron_slot is not None:
-            slot = (job.cron_name, floor_ms(job.cron_slot))
-            holder_id = self._slots.get(slot) or indexes.find_slot(*slot)
         if holder_id is None:
             return None
         if self.get_state(holder_id) is None:

@@ -30,6 +30,7 @@ from typing import Any, Final, cast
 from django_belay.contract.actions import Action
 from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
+from django_belay.records.key_conflicts import without_caller
 from django_belay.records.reserved import GAP, MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.base.declarations import read, write
@@ -220,6 +221,8 @@ class OutboxOperations(Operations):
         change: Any = entry.write
         if isinstance(getattr(change, "target", None), int):
             change = replace(change, target=txn.resolve(change.target))
+        if is_late and isinstance(change, Enqueue):
+            change = replace(change, jobs=without_caller(change.jobs))
         result = change.run(cast(Storage, self._join(txn)), txn.now)
         if isinstance(change, RecordStep):
             _mark_started(txn, change.job_id)

@@ -18,6 +18,7 @@ REFUSED = {
     "task": {"debounce", "wait_in_place", "isolation", "freeze_on_error"},
     "member": {"debounce", "serial"},
     "dependent member": {"debounce", "serial"},
+    "member by call_kind": {"serial"},
     "child": KEYS,
     "called child": {*KEYS, "chunk"},
     "continuation": {"unique within"},
@@ -41,13 +42,12 @@ class Ignored:
     applies_to_call: bool = True
 
 
+BY_KIND = (
+    "`call_kind()` leaves out the `debounce` of a registered function, and its `unique` for a child job."
+)
 EXCEPTIONS = [
-    Ignored(
-        ["member by call_kind", "child by call_kind"],
-        STORED - {"encrypted"},
-        "`call_kind()` ignores the stored options of a registered function, except `encrypted`.",
-        applies_to_call=False,
-    ),
+    Ignored(["member by call_kind"], ["debounce"], BY_KIND, applies_to_call=False),
+    Ignored(["child by call_kind"], KEYS, BY_KIND, applies_to_call=False),
     Ignored(["dependent member"], ["expires"], "`expires` doesn't apply to a member that has dependencies."),
     Ignored(
         ["continuation"],
@@ -68,7 +68,6 @@ EXCEPTIONS = [
     ),
 ]
 #: The rules that are not about a single option.
-REPLACES_META = "`using(meta=...)` replaces the `meta` of `@job` instead of merging with it."
 RUN_NOW = "is started with **Run now** or `run_now()` gets its caller's `META` values and locale."
 SPAWN_SURVIVES = "A child job is enqueued at once, even inside `atomic()`, so a rollback doesn't discard it."
 

@@ -3,6 +3,7 @@
 -- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
+-- The holder of a slot counts as being of the same kind.
 -- A holder that has continued is identified by its first link, which is kept for as long as the job is.
 -- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
 -- already has a member (belay_jobs_workflow_idx). The lookups of workflows and keys steer the planner as
@@ -15,33 +16,33 @@ WITH given AS MATERIALIZED (
         max_attempts int, partition_key text, ready_at timestamptz, workflow_id text,
         wf_name text, wf_deps text[], wf_ignore text[], cron_name text,
         cron_slot timestamptz, unique_key text, unique_mode text, parent_id bigint,
-        budget_usd_micros bigint, budget_tokens bigint)
+        budget_usd_micros bigint, budget_tokens bigint, errors jsonb)
     ) WITH ORDINALITY AS g (
       kind, queue, input, meta, state, priority,
       max_attempts, partition_key, ready_at, workflow_id,
       wf_name, wf_deps, wf_ignore, cron_name,
       cron_slot, unique_key, unique_mode, parent_id,
-      budget_usd_micros, budget_tokens, n)
+      budget_usd_micros, budget_tokens, errors, n)
    WHERE {same_job}
      AND (SELECT j.id FROM belay_jobs AS j, generate_series(1, (SELECT 1))
            WHERE j.workflow_id = ANY (ARRAY[(SELECT %(new_workflow)s::text)]) ORDER BY j.workflow_id LIMIT 1) IS NULL
 ),
 drawn AS MATERIALIZED (
-  SELECT g.*, h.id AS holder_id, h.state AS holder_state,
+  SELECT g.*, h.id AS holder_id, h.state AS holder_state, h.kind AS holder_kind,
          CASE WHEN h.id IS NULL THEN nextval(s.name) END AS id
     FROM given AS g
    CROSS JOIN (SELECT pg_get_serial_sequence('belay_jobs', 'id')::regclass AS name) AS s
     LEFT JOIN LATERAL (
-      (SELECT COALESCE((SELECT f.id FROM belay_jobs AS f WHERE f.id = {first_id}), j.id) AS id, j.state
+      (SELECT COALESCE((SELECT f.id FROM belay_jobs AS f WHERE f.id = {first_id}), j.id) AS id, j.state, j.kind
          FROM (SELECT g.unique_key) AS u (key), LATERAL ({key_holder}) AS j
         WHERE g.unique_mode = 'incomplete')
       UNION ALL
-      (SELECT j.id, j.state FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+      (SELECT j.id, j.state, j.kind FROM belay_jobs AS j, generate_series(1, (SELECT 1))
         WHERE g.unique_mode IN ('window', 'always') AND j.unique_key = ANY (ARRAY[g.unique_key])
           AND j.unique_mode IN ('window', 'always')
         ORDER BY j.unique_key LIMIT 1)
       UNION ALL
-      (SELECT j.id, j.state FROM belay_jobs AS j
+      (SELECT j.id, j.state, g.kind FROM belay_jobs AS j
         WHERE g.cron_name IS NOT NULL AND j.cron_name = g.cron_name AND j.cron_slot = g.cron_slot
         LIMIT 1)
       LIMIT 1
@@ -52,12 +53,13 @@ added AS (
     id, kind, queue, state, input, meta, priority, attempt, max_attempts, partition_key,
     ready_at, workflow_id, wf_name, wf_deps, wf_ignore, cron_name, cron_slot,
     unique_key, unique_mode, parent_id, budget_usd_micros, budget_tokens,
-    spent_usd_micros, spent_tokens, errors, cancel_requested, inserted_at)
+    spent_usd_micros, spent_tokens, errors, cancel_requested, inserted_at, finished_at)
   SELECT d.id, d.kind, d.queue, d.state, d.input, d.meta, d.priority, 0, d.max_attempts, d.partition_key,
          COALESCE(d.ready_at, %(now)s::timestamptz), d.workflow_id, d.wf_name,
          COALESCE(d.wf_deps, '{}'), COALESCE(d.wf_ignore, '{}'), d.cron_name, d.cron_slot,
          d.unique_key, d.unique_mode, d.parent_id, d.budget_usd_micros, d.budget_tokens,
-         0, 0, '[]', false, %(now)s::timestamptz
+         0, 0, COALESCE(d.errors, '[]'), false, %(now)s::timestamptz,
+         CASE WHEN d.state = 'failed' THEN %(now)s::timestamptz END
     FROM drawn AS d
    WHERE d.id IS NOT NULL
    ORDER BY d.unique_key COLLATE "C", d.unique_mode = 'incomplete',
@@ -73,7 +75,7 @@ refused AS (
     FROM drawn AS d
    WHERE d.unique_key IS NULL AND d.cron_name IS NULL AND d.id NOT IN (SELECT a.id FROM added AS a)
 )
-SELECT d.id, a.id IS NOT NULL, d.holder_id, d.holder_state,
+SELECT d.id, a.id IS NOT NULL, d.holder_id, d.holder_state, d.holder_kind,
        (SELECT count(pg_notify({channel}, p.payload))
           FROM unnest(%(poked)s::text[], %(pokes)s::text[]) AS p (queue, payload)
          WHERE p.queue IN (SELECT b.queue FROM added AS b

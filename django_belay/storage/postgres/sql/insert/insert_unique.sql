@@ -1,9 +1,9 @@
 -- insert_unique · contract §5.1, §5.2, §9.2 · belay_jobs_unique_window_idx
--- Insert one job whose unique mode is 'window' or 'always', or return the holder of its key. This is much cheaper
+-- Insert one job whose unique mode is 'window' or 'always', or return its key's holder, with its kind. This is much cheaper
 -- to plan and to start than insert_jobs. Returns no row after a conflict with a job that it cannot see.
 -- The lookup steers the planner as _held_calls.sql does, because a plan made for a small table would scan it.
 WITH holder AS (
-  SELECT j.id, j.state FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+  SELECT j.id, j.state, j.kind FROM belay_jobs AS j, generate_series(1, (SELECT 1))
    WHERE j.unique_key = ANY (ARRAY[(SELECT %(unique_key)s::text)]) AND j.unique_mode IN ('window', 'always')
    ORDER BY j.unique_key LIMIT 1
 ),
@@ -19,6 +19,6 @@ added AS (
   ON CONFLICT DO NOTHING
   RETURNING id, state, (SELECT pg_notify({channel}, %(poke)s::text) WHERE %(poke)s::text IS NOT NULL) IS NULL
 )
-SELECT a.id, a.state, false FROM added AS a
+SELECT a.id, a.state, NULL FROM added AS a
 UNION ALL
-SELECT h.id, h.state, true FROM holder AS h
+SELECT h.id, h.state, h.kind FROM holder AS h
