@@ -78,7 +78,7 @@ def test_every_field_is_stored(store: Storage, clock: SimClock) -> None:
     )
     [inserted] = store.insert_jobs([new], now=clock.now())
     job = store.get_job(inserted.job_id)
-    for name in NewJob.__slots__:
+    for name in set(NewJob.__slots__) - {"own_kinds", "has_caller"}:  # These only direct the insert.
         stored, expected = getattr(job, name), getattr(new, name)
         assert (tuple(stored) if name in ("wf_deps", "wf_ignore") else stored) == expected, name
     assert inserted.state == "held"
@@ -243,7 +243,7 @@ def test_insert_is_retried_if_key_holder_disappears(
 
     def skipped_once(name: str, params: Any = None) -> Any:
         statements.append(name)
-        return [(0, False, None, None, 0)] if len(statements) == 1 else run(name, params)
+        return [(0, False, None, None, None, 0)] if len(statements) == 1 else run(name, params)
 
     monkeypatch.setattr(store.session, "run", skipped_once)
     [inserted] = store.insert_jobs([unique_job("a")], now=clock.now())
@@ -255,7 +255,7 @@ def test_insert_retries_are_limited(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make_postgres_store()
-    monkeypatch.setattr(store.session, "run", lambda *_: [(0, False, None, None, 0)])
+    monkeypatch.setattr(store.session, "run", lambda *_: [(0, False, None, None, None, 0)])
     with pytest.raises(Conflict, match="key 'a'"):
         store.insert_jobs([unique_job("a")], now=clock.now())
 
