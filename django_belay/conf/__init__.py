@@ -48,6 +48,7 @@ from django_belay.engine.options import (
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.cron import CATCH_UP, to_expression
 from django_belay.parsing.settings import Problem, Section, get_keys, setting
+from django_belay.records.retention import RetentionPolicy
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow
 
@@ -277,8 +278,9 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     is_strict = journal is not None and journal.profile == "strict"
     has_default_alerts = "ALERTS" not in root.values and not is_strict
     defaults: dict[str, Any] = {"node_name": socket.gethostname() or "node"}
-    if is_strict:  # That profile has no steps, stored logs or alerts.
-        defaults |= {"step_defaults": {}, "job_logs": False}
+    if is_strict:  # That profile has no steps, stored logs or alerts, and cannot dismiss a failure.
+        retention = RetentionPolicy(BaseSettings().retention_policy.periods)
+        defaults |= {"step_defaults": {}, "job_logs": False, "retention_policy": retention}
     if celery:
         max_bytes = MAX_MESSAGE_BYTES if backend == POSTGRES else MAX_JOURNAL_MESSAGE_BYTES
         defaults |= {"shutdown_grace_s": SHUTDOWN_GRACE_S, "max_input_bytes": max_bytes}

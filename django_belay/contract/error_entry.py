@@ -188,6 +188,14 @@ def is_dismissed(errors: JSON) -> bool:
     return False
 
 
+def is_unresolved(errors: JSON) -> bool:
+    """Return whether the last of a job's errors is neither dismissed nor expected, as ``_is_unresolved.sql`` does."""
+    match errors:
+        case [*_, dict(last)]:
+            return not any(last.get(mark) is True for mark in MARKS)
+    return True
+
+
 def mark_dismissed(errors: JSON) -> list[JSON]:
     """Return ``errors`` with the last entry marked as dismissed. Other SDKs may have stored any JSON value."""
     *earlier, last = (errors if isinstance(errors, list) else [errors]) or [{}]

@@ -18,7 +18,6 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode
 from django_belay.contract.queue_opts import QueueOpts
-from django_belay.contract.state import State
 from django_belay.parsing.durations import Duration, as_delays
 from django_belay.parsing.settings import Section, setting
 from django_belay.records.retention import RetentionPolicy
@@ -33,25 +32,22 @@ MAX_RATE_NAME = 100
 _RATE_KEYS = ("allowed", "period", "per_key")
 _INVALID_RATE = Rate(allowed=1, period_s=1)  # Replaces a limit that is reported as an error.
 DEFAULT_STEP_OPTIONS: Mapping[str, Any] = {"max_attempts": 3, "wait_in_place": 5.0}
-DEFAULT_RETENTION: Mapping[State, timedelta] = {
-    "succeeded": timedelta(days=1),
-    "failed": timedelta(days=7),
-    "cancelled": timedelta(days=7),
-}
+DEFAULT_RETENTION = RetentionPolicy(
+    {"succeeded": timedelta(days=1), "failed": timedelta(days=7), "cancelled": timedelta(days=7)},
+    keeps_problems=True,
+)
 
 
-def _read_retention(
-    root: Section, key: str, default: Mapping[State, timedelta]
-) -> dict[State, timedelta | None]:
+def _read_retention(root: Section, key: str, default: RetentionPolicy) -> RetentionPolicy:
     section = root.section(key)
-    section.reject_unknown_keys(default)
-    retention: dict[State, timedelta | None] = {}
-    for state, period in default.items():
+    section.reject_unknown_keys(default.periods)
+    periods = dict(default.periods)
+    for state, period in default.list_expiring():
         keep_forever = section.values.get(state, period) is None
-        retention[state] = (
+        periods[state] = (
             None if keep_forever else timedelta(seconds=section.seconds(state, period.total_seconds()))
         )
-    return retention
+    return RetentionPolicy(periods, keeps_problems=default.keeps_problems and "failed" not in section.values)
 
 
 def _read_backoff(root: Section, key: str, default: None) -> Backoff | None:
@@ -191,7 +187,7 @@ class BaseSettings:
     shutdown_grace_s: float = setting(15.0, Section.seconds, key="SHUTDOWN_GRACE")
     ack_retry_s: float = setting(900.0, Section.seconds, key="ACK_RETRY")
     notify: NotifyMode = setting("auto", Section.choice, key="NOTIFY", allowed=NOTIFY_MODES)
-    retention: Mapping[State, timedelta | None] = setting(DEFAULT_RETENTION, _read_retention, key="RETENTION")
+    retention_policy: RetentionPolicy = setting(DEFAULT_RETENTION, _read_retention, key="RETENTION")
     signal_ttl_s: float = setting(7 * 86_400.0, Section.seconds, key="SIGNAL_TTL", minimum=1.0)
     max_input_bytes: int = setting(262_144, Section.integer, key="MAX_INPUT_BYTES")
     max_step_bytes: int = setting(1_048_576, Section.integer, key="MAX_STEP_BYTES", maximum=MAX_STEP_BYTES)
@@ -222,10 +218,6 @@ class BaseSettings:
     @property
     def lease_ttl(self) -> timedelta:
         return timedelta(seconds=self.lease_ttl_s)
-
-    @property
-    def retention_policy(self) -> RetentionPolicy:
-        return RetentionPolicy(self.retention)
 
     @property
     def signal_ttl(self) -> timedelta:

@@ -27,7 +27,7 @@ from django_belay.problems.rates import read_units_spent
 from django_belay.problems.step_rates import RateUsage, read_usage
 from django_belay.problems.unknown_kinds import count_unknown_kinds
 from django_belay.queues import QueueInfo
-from django_belay.records.reserved import CLEANUP, DIVERGED_SCOPE
+from django_belay.records.reserved import CLEANUP, DISCARDED_SCOPE, DIVERGED_SCOPE
 from django_belay.schedules import Schedule
 from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 
@@ -107,6 +107,7 @@ class Metrics:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
+        discarded: The number of failures of each kind that were dismissed because it had too many.
         missed_undos: The aborted jobs whose compensations may have missed some work.
         mismatches: The groups of jobs that a mismatch has frozen.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
@@ -125,6 +126,7 @@ class Metrics:
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
+    discarded: Sequence[Signal] = ()
     missed_undos: Sequence[KindMissedUndos] = ()
     mismatches: Sequence[MismatchGroup] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
@@ -157,6 +159,7 @@ def read_metrics() -> Metrics:
         mismatches=find_mismatch_groups([item.queue for item in counts if item.paused]),
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
+        discarded=storage.list_signals(DISCARDED_SCOPE),
         missed_undos=find_missed_undos(),
         step_rates=read_usage(now),
         clock_skews=_find_clock_skews(storage, workers),

@@ -27,7 +27,8 @@ from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_me
 from django_belay.problems.rates import is_exhausted
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
-from django_belay.records.reserved import MISSED_UNDOS_SCOPE
+from django_belay.records.reserved import DISCARDED_SCOPE, MISSED_UNDOS_SCOPE
+from django_belay.records.retention import MAX_PROBLEMS
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
 
@@ -63,6 +64,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _pruning,
         _mismatched,
         _failing,
+        _discarded,
         _diverged,
         _missed_undos,
         _unknown_kinds,
@@ -218,6 +220,26 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         queue = min(item.queues) if len(item.queues) == 1 else None
         key = f"failing:{item.kind}"
         yield Problem(key, "warning", message, (link,), queue, last_failure, last_incident=item.last_failure)
+
+
+def _discarded(metrics: Metrics) -> Iterator[Problem]:
+    for report in metrics.discarded:
+        if type(report.payload) is int:
+            text = _(
+                "Only %(limit)s old failures of %(kind)s are kept, so the oldest were dismissed and deleted "
+                "(%(count)s affected). To end this warning, run: %(command)s"
+            )
+            kind = _name(report.name)
+            message = text % {
+                "limit": format_number(MAX_PROBLEMS),
+                "kind": kind,
+                "count": format_number(report.payload),
+                "command": f"belay_signal clear '{DISCARDED_SCOPE}' {processes.quote(kind)}",
+            }
+            link = Link(_("View failures"), "failure_changelist", query={"kind": report.name})
+            yield Problem(
+                f"discarded:{report.name}", "warning", message, (link,), last_incident=report.inserted_at
+            )
 
 
 def _missed_undos(metrics: Metrics) -> Iterator[Problem]:

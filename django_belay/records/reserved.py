@@ -22,8 +22,8 @@ class Lifetime(Enum):
     """
 
     JOB = "Its job exists"
-    UNFINISHED = "Its job is unfinished"
-    RECIPIENT = "An unfinished job can receive it"
+    UNFINISHED = "Its job is unfinished or can be retried"
+    RECIPIENT = "A job that is unfinished or can be retried can receive it"
     TTL = "It is newer than `SIGNAL_TTL`"
     LINE = "No worker has removed it from the line"
     LIMIT = "It counts toward a rate limit"
@@ -200,7 +200,12 @@ DIVERGED_SCOPE = _scope(
     "$diverged", "The latest warning about a job of each kind. Earlier releases also stored divergences."
 )
 MISSED_UNDOS_SCOPE = _scope(
-    "$missed_undos", "The work that the compensations of an aborted job may have missed."
+    "$missed_undos",
+    "The work that the compensations of an aborted job may have missed.",
+    kept=Lifetime.UNFINISHED,
+)
+DISCARDED_SCOPE = _scope(
+    "$discarded", "How many failures of each kind were dismissed because it had too many."
 )
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
 SWEEP_SCOPE = _scope("$sweep", "Where the next sweep resumes, on PostgreSQL.")

@@ -22,6 +22,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Ack
 from tests.admin.helpers import act, confirm, finish_action, insert, make_failed_job, page_text, signed_state
 from tests.app import jobs
@@ -223,7 +224,7 @@ def test_search_for_pruned_key_does_not_fall_back_to_kind(admin_client: Client) 
     wait_for_index()
     page = act(admin_client, "erase", query="q=belay_testapp.echo")
     assert "Erase the payload of 1 job" in page_text(page)
-    assert storage().prune_jobs({"failed": timedelta(days=1)}, now=datetime.now(UTC)) == 1
+    assert storage().prune_jobs(RetentionPolicy({"failed": timedelta(days=1)}), now=datetime.now(UTC)) == 1
     wait_for_index()
     assert confirm(admin_client, "erase", page)[0] == "The payloads of 0 jobs were erased."
     assert [belay.get_row(job_id).input for job_id in others] == [{"value": 0}, {"value": 1}]

@@ -13,6 +13,7 @@ from django.urls import reverse
 from django_belay import approvals, client, job
 from django_belay.admin.actions import decisions
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text, run_action
 from tests.integration.manual_worker import storage
@@ -55,7 +56,9 @@ def test_each_page_describes_its_own_row(admin_client: Client, first: client.Job
     assert "Latest continuation" not in page_text(page)
 
     first.cancel()
-    storage().prune_jobs({"cancelled": timedelta(0)}, now=datetime.now(UTC) + timedelta(days=1))
+    storage().prune_jobs(
+        RetentionPolicy({"cancelled": timedelta(0)}), now=datetime.now(UTC) + timedelta(days=1)
+    )
     wait_for_index()
     assert read_badge(admin_client.get(url)) == "continued"
 

@@ -20,6 +20,7 @@ from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.processes.liveness import hash_kind, list_running_steps
 from django_belay.engine.run import current_run
 from django_belay.models import Job
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
 from tests.admin.detail_helpers import in_order, read
@@ -331,7 +332,9 @@ def test_compensations(admin_client):
     assert in_order(read(admin_client, job_id), "Cleanup job", "succeeded Completed compensations release ×2")
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Continue after compensations", "Fork from reserve"], False)
-    storage().prune_jobs({"succeeded": timedelta(0)}, now=datetime.now(UTC) + timedelta(days=1))
+    storage().prune_jobs(
+        RetentionPolicy({"succeeded": timedelta(0)}), now=datetime.now(UTC) + timedelta(days=1)
+    )
     assert "Compensations release ×2" in read(admin_client, job_id)
 
 

@@ -12,6 +12,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import Fail
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
+from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
 from tests.admin.helpers import page_text
 from tests.integration.api import programs
@@ -57,7 +58,9 @@ def retry_as_another_sdk(handle, monkeypatch):
 
 def prune(clock):
     clock.advance(3600)
-    while storage_for_client().storage.prune_jobs(dict.fromkeys(TERMINAL, timedelta(0)), now=clock.now()):
+    while storage_for_client().storage.prune_jobs(
+        RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(0))), now=clock.now()
+    ):
         pass
 
 

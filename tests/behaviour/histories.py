@@ -30,6 +30,7 @@ from django_belay.contract.state import STATES
 from django_belay.records import debounce, lines, messages, step_limits
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import CLEANUP, FIRST_KEY, SERIAL_KEY
+from django_belay.records.retention import RetentionPolicy
 from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
@@ -879,12 +880,14 @@ class StorageMachine(RuleBasedStateMachine):
             min_size=1,
         ),
         wait=st.sampled_from([0, 60]),
+        keeps_problems=st.booleans(),
     )
-    def prune_jobs(self, kept: dict[Any, int | None], wait: int) -> None:
+    def prune_jobs(self, kept: dict[Any, int | None], wait: int, keeps_problems: bool = False) -> None:
         self.comparison.clock.advance(wait)
         now = self.tick()
         retention = {state: None if age is None else timedelta(seconds=age) for state, age in kept.items()}
-        self.comparison.apply(f"prune {kept}", lambda b: b.store.prune_jobs(retention, now=now))
+        policy = RetentionPolicy(retention, keeps_problems)
+        self.comparison.apply(f"prune {policy}", lambda b: b.store.prune_jobs(policy, now=now))
 
     @rule(
         action=st.sampled_from(["signals", "rate", "parents", "resettle", "workflows"]),

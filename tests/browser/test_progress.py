@@ -12,6 +12,7 @@ from django.utils import timezone
 
 from django_belay import job
 from django_belay.contrib import sse
+from django_belay.records.retention import RetentionPolicy
 from tests.browser.conftest import drain_in_thread
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.manual_worker import storage
@@ -110,7 +111,9 @@ def test_documented_scripts_stop_and_say_why(tab, monkeypatch, ending, text, las
     if ending == "pruned":
         page.goto("about:blank")  # The scripts must not see the cancellation.
         handle.cancel()
-        storage().prune_jobs({"cancelled": timedelta(0)}, now=timezone.now() + timedelta(seconds=1))
+        storage().prune_jobs(
+            RetentionPolicy({"cancelled": timedelta(0)}), now=timezone.now() + timedelta(seconds=1)
+        )
         tab.open(f"/{handle.id}/")
     elif ending == "denied":
         page.context.clear_cookies()

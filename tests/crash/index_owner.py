@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from django_belay.contract.job import NewJob
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.index import indexer
@@ -32,7 +33,7 @@ def work(store: JournalStore, clock: Any, number: int) -> None:
         ack_job(store, clock, job)
     store.put_queue(f"q{number % 7}", {"limit": number}, now=now)
     if number % 10 == 9:
-        store.prune_jobs({"succeeded": timedelta(seconds=30)}, now=now)
+        store.prune_jobs(RetentionPolicy({"succeeded": timedelta(seconds=30)}), now=now)
     clock.advance(1)
 
 

@@ -139,7 +139,7 @@ def test_expired_jobs_are_removed_while_clients_write(
         wait_until(lambda: all(client.done >= 2 or client.error for client in clients))
         assert has_old_events_on_disk(journal_dir)
         generation, _ = store.durable_sequence()
-        assert store.prune_jobs(RETENTION, now=clock.now()) == len(old)
+        assert store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()) == len(old)
         wait_until(lambda: store.durable_sequence()[0] != generation)
         done = [client.done for client in clients]
         wait_until(
@@ -185,7 +185,7 @@ def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -
         with closing(owners.connect()) as store:
             clock = SimClock(datetime.now(UTC) - timedelta(hours=2))
             old = create_finished_jobs(store, clock, 100)
-            assert store.prune_jobs(RETENTION, now=datetime.now(UTC)) == len(old)
+            assert store.prune_jobs(RetentionPolicy(RETENTION), now=datetime.now(UTC)) == len(old)
         clients = [Client(owners, number, 7) for number in range(CLIENTS)]
         for client in clients:
             client.start()
@@ -201,7 +201,7 @@ def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -
             client.stop()
             assert client.error is None, client.error
         with closing(owners.connect()) as store:
-            store.prune_jobs(RETENTION, now=datetime.now(UTC))  # Pruning is not persisted.
+            store.prune_jobs(RetentionPolicy(RETENTION), now=datetime.now(UTC))  # Pruning is not persisted.
             for _ in range(2):  # The first compaction may have started before the pruning.
                 generation, _ = store.durable_sequence()
                 wait_until(lambda seen=generation: store.durable_sequence()[0] != seen)  # type: ignore[misc]

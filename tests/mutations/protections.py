@@ -518,6 +518,20 @@ PROTECTIONS: Final = (
         "tests/admin/test_group_skips.py::test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_its_own_error_names_one",
     ),
     Protection(
+        "retention: a problem is kept",
+        "records/retention.py",
+        "if job.is_problem:",
+        "if False:",
+        "tests/behaviour/storage/test_kept_failures.py::test_problem_is_kept_until_it_is_dismissed",
+    ),
+    Protection(
+        "retention: a retry's failed children are kept",
+        "records/retention.py",
+        " or not job.has_undone_parent)",
+        ")",
+        "tests/behaviour/storage/test_kept_failures.py::test_descendants_are_kept_with_a_problem",
+    ),
+    Protection(
         "groups: an undone parent is kept",
         "records/retention.py",
         "if job.is_undone_parent:",

@@ -19,6 +19,7 @@ from django_belay.admin.actions.views import ACTIONS
 from django_belay.admin.charts import PERIODS
 from django_belay.contract.actions import Cancel
 from django_belay.models import Job
+from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, storage
@@ -242,7 +243,9 @@ def test_export_and_import(tmp_path):
     handle = jobs.echo.using(run_after=datetime(2030, 1, 1, 9)).enqueue(1)
     run(f"journal export {tmp_path}/jobs")
     storage().control(Cancel(), [handle.id], now=datetime.now(UTC))
-    storage().prune_jobs({"cancelled": timedelta(0)}, now=datetime.now(UTC) + timedelta(days=1))
+    storage().prune_jobs(
+        RetentionPolicy({"cancelled": timedelta(0)}), now=datetime.now(UTC) + timedelta(days=1)
+    )
     assert not Job.objects.exists()
     run(f"journal import {tmp_path}/jobs")
     assert Job.objects.get().ready_at == datetime(2030, 1, 1, 9)

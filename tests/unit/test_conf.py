@@ -24,7 +24,7 @@ def test_every_key_is_optional() -> None:
     assert errors == []
     assert config.lease_ttl_s == 30
     assert config.queues["default"].opts.limit == (10, 10)
-    assert config.retention == {
+    assert config.retention_policy.periods == {
         "succeeded": timedelta(days=1), "failed": timedelta(days=7), "cancelled": timedelta(days=7),
     }  # fmt: skip
 
@@ -49,8 +49,12 @@ def test_durations_are_seconds_or_timedeltas() -> None:
         {"LEASE_TTL": timedelta(minutes=1), "IDLE_POLL": 1, "RETENTION": {"failed": None}}
     )
     assert errors == []
-    assert (config.lease_ttl_s, config.idle_poll_s, config.retention["failed"]) == (60.0, 1.0, None)
-    assert config.retention["succeeded"] == timedelta(days=1)
+    assert (config.lease_ttl_s, config.idle_poll_s, config.retention_policy.periods["failed"]) == (
+        60.0,
+        1.0,
+        None,
+    )
+    assert config.retention_policy.periods["succeeded"] == timedelta(days=1)
 
 
 def test_strings_from_environment_variables_are_parsed() -> None:

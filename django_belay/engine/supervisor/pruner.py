@@ -9,6 +9,9 @@ from functools import partial
 from django_belay.contract.state import State
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.tasks import run_tasks
+from django_belay.engine.telemetry import sweeper_log
+from django_belay.inputs.tasks import TaskCodec
+from django_belay.records.retention import MAX_PROBLEMS
 from django_belay.records.slices import RATE_TTL
 
 PRUNE_BATCH = 500
@@ -45,12 +48,16 @@ class Pruner:
             return
         self._standby_until = now + STANDBY_INTERVAL
         storage, options = self._services.storage, self._services.options
-        expiring = options.retention_policy.list_expiring()
+        policy = options.retention_policy
+        expiring = policy.list_expiring()
         lags = [self._check_lag(state, period, now) for state, period in expiring]
         self.growing_lag = max(filter(None, lags), default=None)
-        self._pending = {
-            f"{state} jobs": partial(storage.prune_jobs, {state: period}, now=now, limit=PRUNE_BATCH)
-            for state, period in expiring
+        self._pending = {}
+        if policy.keeps_problems and (failed_period := policy.get_period("failed")) is not None:
+            self._pending["old failures"] = partial(self._dismiss_failures, now - failed_period, now)
+        self._pending |= {
+            f"{state} jobs": partial(storage.prune_jobs, policy, state=state, now=now, limit=PRUNE_BATCH)
+            for state, _ in expiring
         }
         self._pending |= {
             "signals": lambda: storage.prune_signals(older_than=now - options.signal_ttl, limit=PRUNE_BATCH),
@@ -72,6 +79,26 @@ class Pruner:
         if count := prune():
             self._pending[name] = prune
         return count
+
+    def _dismiss_failures(self, before: datetime, now: datetime) -> int:
+        """Dismiss a batch of the expired failures that are not to be kept, so that they are pruned."""
+        task_kinds = [
+            kind
+            for definition in self._services.registry
+            if isinstance(definition.codec, TaskCodec)
+            for kind in (definition.kind, *definition.aliases)
+        ]
+        dismissed = self._services.storage.dismiss_old_failures(
+            before=before, task_kinds=task_kinds, keep=MAX_PROBLEMS, now=now, limit=PRUNE_BATCH
+        )
+        for kind in sorted(dismissed.keys() - task_kinds):
+            sweeper_log.warning(
+                "More than %s old %r jobs have failed, so these are dismissed and will be deleted: %s.",
+                MAX_PROBLEMS,
+                kind,
+                ", ".join(map(str, dismissed[kind])),
+            )
+        return sum(map(len, dismissed.values()))
 
     def _check_lag(self, state: State, period: timedelta, now: datetime) -> timedelta | None:
         """Sample the lag of a state whose pruning is still under way, and return it if it keeps growing.

@@ -172,9 +172,8 @@ class Command(PrintingCommand):
         release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
-            retention, policy = _choose_retention(path, options["retention"], stored)
             now_ms = _now_ms()
-            policy = policy or from_manifest_period(retention, now_ms=now_ms)
+            retention, policy = _choose_retention(path, options["retention"], stored, now_ms)
             report = compact(
                 journal,
                 now_ms=now_ms,
@@ -310,7 +309,11 @@ class Command(PrintingCommand):
                 "--retention",
                 type=_parse_retention,
                 help="How long to keep finished jobs: whole hours (48, 7d) or infinity. Defaults to "
-                + ("24." if name == "init" else "RETENTION, unless the store records a longer period."),
+                + (
+                    "24."
+                    if name == "init"
+                    else "RETENTION, unless the store records a longer period. A period that you give also applies to unresolved failures."
+                ),
             )
         if "--use-empty" in extras:
             parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
@@ -517,23 +520,25 @@ def _get_read_budgets() -> ReadBudgets:
 
 
 def _choose_retention(
-    path: str, requested: Retention | None, stored: Retention
-) -> tuple[Retention, RetentionPolicy | None]:
-    """Return the period for the new manifest, and the project's policy if it applies instead of that period.
+    path: str, requested: Retention | None, stored: Retention, now_ms: int
+) -> tuple[Retention, RetentionPolicy]:
+    """Return the period for the new manifest, and the policy to prune by.
 
     By default, no job is deleted before its owner would delete it.
     """
+    if requested:
+        return requested, from_manifest_period(requested, now_ms=now_ms)
     try:
         config = conf.get()
     except ConfigurationError:
-        return requested or INFINITY, None
-    if requested or config.journal is None:
-        return requested or stored, None
-    configured = to_manifest_period(config.retention_policy)
-    if (stored.milliseconds or math.inf) > (configured.milliseconds or math.inf):
-        return stored, None
-    is_own = Path(path) == JournalDirectory(Path(config.journal.directory)).store
-    return configured, config.retention_policy if is_own else None
+        return INFINITY, RetentionPolicy()
+    policy, period = config.retention_policy, stored
+    configured = to_manifest_period(policy)
+    if config.journal and (stored.milliseconds or math.inf) <= (configured.milliseconds or math.inf):
+        if Path(path) == JournalDirectory(Path(config.journal.directory)).store:
+            return configured, policy
+        period = configured
+    return period, from_manifest_period(period, now_ms=now_ms, keeps_problems=policy.keeps_problems)
 
 
 def _absolute(path: str, name: str) -> str:

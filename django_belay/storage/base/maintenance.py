@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
 from django_belay.contract.state import State
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base.declarations import local, write
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ class MaintenanceStorage(Protocol):
 
     @write(repeatable=True)
     def prune_jobs(
-        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
+        self, policy: RetentionPolicy, *, state: State | None = None, now: datetime, limit: int = 500
     ) -> int:
         """Delete one batch of finished jobs past their retention period and return the number deleted.
 
@@ -27,7 +28,17 @@ class MaintenanceStorage(Protocol):
         ``records.retention.is_needed()`` is true.
 
         Args:
-            retention: The periods of a ``RetentionPolicy``. The journal's wire format has them as a mapping.
+            state: Delete only the jobs in this state.
+        """
+
+    @write(repeatable=True)
+    def dismiss_old_failures(
+        self, *, before: datetime, task_kinds: Sequence[str], keep: int, now: datetime, limit: int = 500
+    ) -> Mapping[str, Sequence[int]]:
+        """Dismiss one batch of the unresolved failures that finished by ``before``, and return their IDs by kind.
+
+        Spare every cleanup job, and the newest ``keep`` of each kind that is not in ``task_kinds``. In the same
+        transaction, add the number dismissed of each such kind to its signal in ``DISCARDED_SCOPE``.
         """
 
     @local

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Retry
@@ -18,6 +18,7 @@ from django_belay.storage.postgres.session import Session, StoreMixin, Transacti
 from django_belay.utils.log import get_logger
 
 # Pages scanned per state and call. Jobs that must be kept should neither stop pruning nor cause a full scan.
+# A process's first scan continues until it finds something to delete, so that a short-lived one gets past them.
 MAX_PAGES = 10
 SIGNALS_PER_PAGE = 500
 # After this many failed deletions (caused by a project's foreign key, for example), start a new page.
@@ -37,6 +38,8 @@ class _Candidate:
     inserted_at: datetime
     window_key: str | None
     parent_state: State | None
+    has_undone_parent: bool
+    is_problem: bool
     has_cleanup: bool
     is_failed_cleanup: bool
     is_undone_parent: bool
@@ -44,6 +47,7 @@ class _Candidate:
     is_first_of_several_links: bool
     has_unfinished_workflow: bool
     has_retriable_workflow: bool
+    has_problem_in_workflow: bool
     has_shared_budget: bool
     has_children: bool
 
@@ -67,18 +71,28 @@ class _Candidate:
 class RetentionMixin(StoreMixin):
     #: The position of the last scan for each state, so that the next scan skips jobs that were kept.
     _prune_cursors: dict[State, tuple[datetime, int]]
-    #: The same for signals. A page in which all are kept ends a scan, except in the first pass over them, so that
+    #: The states whose jobs have been scanned to the end at least once.
+    _scanned_states: frozenset[State] = frozenset()
+    #: The position in the signals. A page in which all are kept ends a scan, except in the first pass over them, so that
     #: a short-lived process reaches them all.
     _prune_signals_since: datetime | None = None
     _has_seen_all_signals = False
 
     def prune_jobs(
-        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
+        self, policy: RetentionPolicy, *, state: State | None = None, now: datetime, limit: int = 500
     ) -> int:
         deleted = 0
-        for state, period in RetentionPolicy(retention).list_expiring():
-            deleted += self._prune_state(state, before=now - period, now=now, limit=limit - deleted)
+        for expiring, period in policy.list_expiring(state):
+            deleted += self._prune_state(
+                policy, expiring, before=now - period, now=now, limit=limit - deleted
+            )
         return deleted
+
+    def dismiss_old_failures(
+        self, *, before: datetime, task_kinds: Sequence[str], keep: int, now: datetime, limit: int = 500
+    ) -> Mapping[str, Sequence[int]]:
+        params = {"before": before, "task_kinds": list(task_kinds), "keep": keep, "limit": limit, "now": now}
+        return dict(self.session.run("dismiss_old_failures", params))
 
     def get_prune_position(self, state: State) -> datetime | None:
         cursor = self._prune_cursors.get(state)
@@ -116,15 +130,16 @@ class RetentionMixin(StoreMixin):
     def prune_nodes(self, *, older_than: datetime) -> int:
         return len(self.session.run("prune_nodes", {"older_than": older_than}))
 
-    def _prune_state(self, state: State, *, before: datetime, now: datetime, limit: int) -> int:
-        deleted = 0
-        for _ in range(MAX_PAGES):
-            remaining = limit - deleted
-            if remaining <= 0:
-                break
+    def _prune_state(
+        self, policy: RetentionPolicy, state: State, *, before: datetime, now: datetime, limit: int
+    ) -> int:
+        deleted = pages = 0
+        while deleted < limit and (pages < MAX_PAGES or not (deleted or state in self._scanned_states)):
+            remaining, pages = limit - deleted, pages + 1
             after, after_id = self._prune_cursors.get(state, ("-infinity", 0))
             params = {"state": state, "before": before, "after": after, "after_id": after_id}
-            rows = self.session.run("find_prunable", {**params, "limit": remaining})
+            params |= {"keeps_problems": policy.keeps_problems, "limit": remaining}
+            rows = self.session.run("find_prunable", params)
             page = [_Candidate(self.session, *row) for row in rows]
             unneeded = [job.id for job in page if not is_needed(job, now=now)]
             count, untried = _delete(self.session, unneeded, state, before=before)
@@ -133,6 +148,7 @@ class RetentionMixin(StoreMixin):
                 page = page[: [job.id for job in page].index(untried[0])]
             elif len(page) < remaining:  # That was the last page, so the next scan starts over.
                 self._prune_cursors.pop(state, None)
+                self._scanned_states |= {state}
                 break
             self._prune_cursors[state] = (page[-1].finished_at, page[-1].id)
         return deleted

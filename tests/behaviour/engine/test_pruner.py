@@ -34,7 +34,11 @@ def add_expiring(bench, connection):
             "INSERT INTO belay_jobs (kind, queue, state, inserted_at, finished_at)"
             " SELECT 'k', 'default', 'succeeded', %(first)s, %(first)s + n * %(every)s"
             "   FROM generate_series(0, %(count)s - 1) AS n",
-            {"first": start - bench.services.options.retention["succeeded"], "every": every, "count": count},
+            {
+                "first": start - bench.services.options.retention_policy.periods["succeeded"],
+                "every": every,
+                "count": count,
+            },
         )
 
     return add

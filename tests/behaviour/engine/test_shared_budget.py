@@ -13,6 +13,7 @@ from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep, Storage, inherit_meta
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
@@ -101,9 +102,9 @@ def test_budget_is_retained_until_descendants_finish(store: Storage, clock: SimC
         ack_job(store, clock, job)
     step = NewStep(name="a", value=b"1", tokens=1)
     store.put_step(leaf.id, step, ancestor_ids=[root.id], now=clock.now())
-    assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 0
+    assert store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.advance(1)) == 0
     ack_job(store, clock, leaf, EXCEEDED)
-    assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 2
+    assert store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.advance(1)) == 2
     assert store.get_run_statuses([root.id]) == {}
     assert store.put_step(leaf.id, step, ancestor_ids=[root.id], now=clock.now()).status.spent_tokens == 2
 

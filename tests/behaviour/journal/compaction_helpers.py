@@ -6,6 +6,8 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from django_belay.contract.state import State
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.storage.base import NewStep
 from django_belay.storage.journal.files.compaction import CompactionReport, compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.store import JournalStore
@@ -26,3 +28,8 @@ def run_compaction(
         pruner=store.memory,
         throttle=throttle,
     )
+
+
+def mark_undone(store, clock, job):
+    """Let a job's failed children be pruned before it."""
+    store.put_step(job.id, NewStep(name=COMPENSATING, value=b"1"), now=clock.now())

@@ -148,7 +148,7 @@ def test_automatic_compaction_frees_history_and_keeps_active_jobs(
         wait_until(lambda: store.stats()["base_bytes"] > 0)
         assert fill(store, clock, priority) == []  # The finished jobs are still retained.
         clock.advance(2 * hour)
-        store.prune_jobs({"succeeded": hour}, now=clock.now())
+        store.prune_jobs(RetentionPolicy({"succeeded": hour}), now=clock.now())
         wait_until(lambda: store.stats()["bytes"] < LIMIT / 2)
         assert get_usage(store, clock) == store.stats()["bytes"]
         assert get_states(store, [active, *add(store, clock, input=INPUT)]) == ["ready", "ready"]

@@ -16,11 +16,12 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
 from django_belay.exceptions import JobNotFound, JournalError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.transfer import JournalRows
 from django_belay.testing.clock import SimClock
-from tests.behaviour.journal.compaction_helpers import HOUR, RETENTION, run_compaction
+from tests.behaviour.journal.compaction_helpers import HOUR, RETENTION, mark_undone, run_compaction
 from tests.behaviour.operations import ack_job, add, add_running, claim
 
 
@@ -42,7 +43,7 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
     ack_job(store, clock, extended)
     clock.advance(HOUR)
     ack_job(store, clock, recent)
-    assert store.prune_jobs(RETENTION, now=clock.now()) == 2
+    assert store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()) == 2
     assert run_compaction(store, clock).expired_jobs == 2
     for owner in (store, None):
         if owner is None:
@@ -105,7 +106,7 @@ def test_old_jobs_are_kept_unless_pruned(journal_store: JournalStore, clock: Sim
     [child] = add_running(store, clock, parent_id=parent.id)
     ack_job(store, clock, child)
     clock.advance(2 * HOUR)
-    assert store.prune_jobs(RETENTION, now=clock.now()) == 0
+    assert store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()) == 0
     assert run_compaction(store, clock).expired_jobs == 0
     assert store.get_job(child.id).state == "succeeded"
     assert [outcome.job_id for outcome in store.child_outcomes(parent.id, [child.id])] == [child.id]
@@ -123,7 +124,7 @@ def test_job_pruned_during_compaction_is_removed_by_the_next(
 
     def throttle(done: int) -> None:
         if done and not pruned:
-            pruned.append(store.prune_jobs(RETENTION, now=clock.now()))
+            pruned.append(store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()))
 
     first = run_compaction(store, clock, throttle)
     assert list_ids(store) == []
@@ -139,16 +140,19 @@ def test_retrying_a_parent_during_compaction(
     """The retry detaches the pruned children, so it refers to jobs that the compaction was about to drop."""
     store = journal_store
     [parent] = add_running(store, clock, queue="parents")
+    mark_undone(store, clock, parent)
     [child] = add_running(store, clock, parent_id=parent.id)
     ack_job(store, clock, child, Failed(error={}))
     clock.advance(HOUR)
     ack_job(store, clock, parent, Failed(error={}))
-    assert store.prune_jobs(RETENTION, now=clock.now()) == 1
+    assert store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()) == 1
     retried: list[State | None] = []
 
     def throttle(done: int) -> None:
         if not retried:
-            retried.append(store.control(Retry(), [parent.id], now=clock.now())[0].state)
+            retried.append(
+                store.control(Retry(after_compensations=True), [parent.id], now=clock.now())[0].state
+            )
 
     assert run_compaction(store, clock, throttle).expired_jobs == 0
     assert retried == ["ready"]
@@ -165,7 +169,7 @@ def test_remaining_jobs_are_found_after_compaction(journal_store: JournalStore, 
     for job in first[::2]:
         ack_job(store, clock, job)
     clock.advance(HOUR)
-    store.prune_jobs(RETENTION, now=clock.now())
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now())
     run_compaction(store, clock)
     later = add(store, clock, 3)
     assert list_ids(store) == [job.id for job in first[1::2]] + later
@@ -180,7 +184,7 @@ def test_interrupted_compaction_changes_nothing(journal_store: JournalStore, clo
     for job in jobs:
         ack_job(store, clock, job)
     clock.advance(HOUR)
-    store.prune_jobs(RETENTION, now=clock.now())
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now())
     pruned = store.memory.finished.list_pruned()
 
     def stop(done: int) -> None:
@@ -197,7 +201,7 @@ def test_empty_claim_does_not_block_after_compaction(journal_store: JournalStore
     for job in add_running(store, clock, 50):
         ack_job(store, clock, job)
     clock.advance(HOUR)
-    store.prune_jobs(RETENTION, now=clock.now())
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now())
     run_compaction(store, clock)  # The new generation's sequence numbers are lower than the last write's.
     results: list[int] = []
     thread = threading.Thread(target=lambda: results.append(len(claim(store, clock))), daemon=True)
@@ -227,7 +231,7 @@ def test_compaction_pauses_among_expired_jobs(journal_store: JournalStore, clock
     for job in add_running(store, clock, 40):
         ack_job(store, clock, job)
     clock.advance(HOUR)
-    store.prune_jobs(RETENTION, now=clock.now())
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now())
     counts: list[int] = []
     run_compaction(store, clock, counts.append)
     assert {16, 32} <= set(counts)
@@ -239,7 +243,7 @@ def test_published_value_of_a_pruned_job_is_not_exported(
     [job] = add_running(journal_store, clock)
     journal_store.put_state(Lease.from_job(job), 1, now=clock.now())
     ack_job(journal_store, clock, job)
-    journal_store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+    journal_store.prune_jobs(RetentionPolicy(RETENTION), now=clock.advance(HOUR))
     assert list(JournalRows(journal_store).dump("signals")) == []
 
 
@@ -256,7 +260,7 @@ def test_published_value_may_expire_during_the_compaction_that_removes_it(
     for job in add_running(store, clock, 20):
         store.put_state(Lease.from_job(job), 1, now=clock.now())
         ack_job(store, clock, job)
-    store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.advance(HOUR))
     counts: list[int] = []
     run_compaction(
         store, clock, lambda _: counts.append(store.prune_signals(older_than=clock.now(), limit=1))

@@ -16,6 +16,7 @@ import pytest
 from django_belay.contract.actions import Erase, Retry
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import JournalError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import INFINITY
@@ -98,7 +99,7 @@ def test_memory_does_not_grow_with_finished_jobs(
         assert snapshot(store) == before
         compact(store.journal, now_ms=1, retention=INFINITY)
     clock.advance(HOUR)
-    assert store.prune_jobs(RETENTION, now=clock.now()) == 248
+    assert store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now()) == 248
     assert store.stats()["jobs_finished"] == 0
     assert measure(store) < limit
     assert run_compaction(store, clock).expired_jobs == 248
@@ -154,7 +155,7 @@ def test_removing_a_large_value_is_committed_at_once(
     if change == "erase":
         store.control(Erase(), [job.id for job in jobs], now=clock.now())
     else:
-        store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+        store.prune_jobs(RetentionPolicy(RETENTION), now=clock.advance(HOUR))
         run_compaction(store, clock)
     assert file_size(store) < 3 * 2**20
 

@@ -156,7 +156,7 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
         wait_until_indexed(journal_store, path)
         assert index_rows(path)["steps"]
         clock.advance(DAY * 2)
-        assert journal_store.prune_jobs({"succeeded": DAY}, now=clock.now())
+        assert journal_store.prune_jobs(RetentionPolicy({"succeeded": DAY}), now=clock.now())
     assert index_rows(path)["steps"] == []
     assert index_rows(path)["events"] == []
     assert index_rows(path) == store_rows(journal_store)
@@ -171,10 +171,10 @@ def test_published_value_is_removed_with_its_job(
         journal_store.put_state(Lease.from_job(job), 1, now=clock.now())
     ack_job(journal_store, clock, jobs[0])
     if is_rebuilt:
-        journal_store.prune_jobs({"succeeded": DAY}, now=clock.now() + DAY)
+        journal_store.prune_jobs(RetentionPolicy({"succeeded": DAY}), now=clock.now() + DAY)
     with indexed(journal_store, path):
         wait_until_indexed(journal_store, path)
-        journal_store.prune_jobs({"succeeded": DAY}, now=clock.now() + DAY)
+        journal_store.prune_jobs(RetentionPolicy({"succeeded": DAY}), now=clock.now() + DAY)
     with closing(sqlite3.connect(path)) as index:
         assert index.execute("SELECT scope FROM belay_signals").fetchall() == [(f"job:{jobs[1].id}",)]
 
@@ -186,7 +186,7 @@ def test_jobs_pruned_before_indexing_starts_are_removed(
         work(store, clock)
     clock.advance(2 * DAY)
     with closing(own_journal()) as store:
-        assert store.prune_jobs({"succeeded": DAY}, now=clock.now()) == 3
+        assert store.prune_jobs(RetentionPolicy({"succeeded": DAY}), now=clock.now()) == 3
         with indexed(store, path):
             pass
         assert index_rows(path) == store_rows(store)
@@ -263,7 +263,9 @@ def test_index_that_is_behind_catches_up(
     clock.advance(2 * DAY)
     caplog.set_level(logging.INFO, "django_belay.journal")
     with closing(own_journal()) as store:
-        assert store.prune_jobs({"succeeded": DAY}, now=clock.now(), limit=3 + 100 * (seed % 2))
+        assert store.prune_jobs(
+            RetentionPolicy({"succeeded": DAY}), now=clock.now(), limit=3 + 100 * (seed % 2)
+        )
         with indexed(store, path):
             work(store, clock, rounds=1)
         assert not was_built(caplog)
@@ -346,7 +348,7 @@ def test_jobs_that_only_the_previous_owner_pruned_are_indexed_again(
 
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
-        assert store.prune_jobs({"succeeded": DAY}, now=clock.now() + 2 * DAY)
+        assert store.prune_jobs(RetentionPolicy({"succeeded": DAY}), now=clock.now() + 2 * DAY)
     if failing:
         original = getattr(IndexFile, failing)
         monkeypatch.setattr(IndexFile, failing, fail_once)

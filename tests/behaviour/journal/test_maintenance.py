@@ -16,6 +16,7 @@ import pytest
 from django_belay.contract.outcome import Failed
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.maintenance import (
@@ -96,7 +97,7 @@ def test_metrics_count_pruned_jobs_past_retention(journal_store: JournalStore, c
     for job in jobs[:20]:
         ack_job(store, clock, job)
     clock.advance(HOUR)
-    store.prune_jobs(RETENTION, now=clock.now())
+    store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now())
     metrics = measure(store)
     assert (metrics.jobs, metrics.expired, metrics.base_bytes, metrics.sealed) == (30, 20, 0, 0)
     assert metrics.tail_bytes > 0
@@ -125,7 +126,7 @@ def test_each_state_is_compacted_after_its_own_retention(
     ack_job(journal_store, clock, succeeded)
     ack_job(journal_store, clock, failed, Failed(error={}))
     clock.advance(HOUR)
-    journal_store.prune_jobs({**RETENTION, "failed": None}, now=clock.now())
+    journal_store.prune_jobs(RetentionPolicy({**RETENTION, "failed": None}), now=clock.now())
     assert make_maintenance(journal_store, clock).compact("test").expired_jobs == 1
     assert journal_store.get_job(failed.id).state == "failed"
     assert journal_store.journal.recovered.manifest.terminal_retention == INFINITY

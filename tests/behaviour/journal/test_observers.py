@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, claim_one, make_ack
@@ -26,7 +27,7 @@ def test_observer_receives_changes_until_unsubscribed(journal_store: JournalStor
     journal_store.renew_leases([make_ack(job).lease], until=clock.now() + HOUR)
     ack_job(journal_store, clock, job)
     clock.advance(HOUR)
-    journal_store.prune_jobs({"succeeded": HOUR}, now=clock.now())
+    journal_store.prune_jobs(RetentionPolicy({"succeeded": HOUR}), now=clock.now())
     unsubscribe()
     add(journal_store, clock)
     assert [states for _, states, _ in changes] == [

@@ -11,6 +11,7 @@ import pytest
 
 from django_belay import conf
 from django_belay.conf import _default_journal
+from django_belay.contract.outcome import Failed
 from django_belay.storage.journal.files import filesystem
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.store.store import JournalStore
@@ -21,13 +22,34 @@ from tests.unit.journal.command_helpers import run, run_json
 WRITE = ("--durability", "write")
 
 
-def create_with_old_job(path: Path, *, retention: str) -> None:
-    """Create a store with one job that succeeded ten days ago."""
+def create_with_old_job(path: Path, *, retention: str, has_failed: bool = False) -> None:
+    """Create a store with one job that finished ten days ago."""
     run("init", str(path), "--retention", retention, *WRITE)
     clock = SimClock(datetime.now(UTC) - timedelta(days=10))
     journal = open_journal(str(path), JournalOptions(durability="write", writer="inline"))
     with closing(JournalStore(journal, now=clock.now())) as store:
-        ack_job(store, clock, *add_running(store, clock))
+        ack_job(store, clock, *add_running(store, clock), *[Failed(error={})] * has_failed)
+
+
+@pytest.mark.parametrize("name", ["store", "copy"])
+@pytest.mark.parametrize(
+    ("stored", "periods", "args", "expired"),
+    [
+        ("168", {}, (), 0),
+        ("200", {}, (), 0),
+        ("168", {"failed": "7d"}, (), 1),
+        ("168", {}, ("--retention", "48"), 1),
+    ],
+)
+def test_compact_keeps_a_problem_unless_a_period_is_set(
+    settings, tmp_path, name, stored, periods, args, expired
+):
+    create_with_old_job(tmp_path / name, retention=stored, has_failed=True)
+    settings.BELAY = {
+        "STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": {"directory": tmp_path}},
+        "RETENTION": periods,
+    }
+    assert run_json("compact", str(tmp_path / name), *args, *WRITE)[1]["expired_jobs"] == expired
 
 
 @pytest.mark.parametrize(

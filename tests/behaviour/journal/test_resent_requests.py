@@ -13,6 +13,7 @@ from django_belay.contract.actions import Cancel, Erase, Freeze
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Ack, JobFilter, NewStep
 from django_belay.storage.journal.rpc import codec
 from django_belay.storage.journal.store import responses
@@ -202,7 +203,7 @@ def test_resent_insert_does_not_recreate_a_pruned_job(
     ack_job(owner.store, clock, run)
     owner.take_over([])
     clock.advance(1)
-    assert owner.store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
+    assert owner.store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now()) == 1
     response = json.loads(owner.send(1, name, jobs, own_ids, is_resent=True, now=now)[4:])
     assert response == [1, 0, [[run.id, "succeeded", False]]]
     assert claim(owner.store, clock) == []

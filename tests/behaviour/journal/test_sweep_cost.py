@@ -15,6 +15,7 @@ from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.records.compensations import DECLARED
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.messages import Inbox
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.state.projection import Table
 from django_belay.storage.journal.store import sweep_index
@@ -102,7 +103,9 @@ def test_idle_work_does_not_grow_with_waiting_jobs(journal_store, clock, monkeyp
     tasks = {name: lambda name=name: getattr(store, name)(now=clock.now()) for name in names}
     tasks["list_queue_kinds"] = store.list_queue_kinds
     tasks["prune_signals"] = lambda: store.prune_signals(older_than=clock.now())
-    tasks["prune_jobs"] = lambda: store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now())
+    tasks["prune_jobs"] = lambda: store.prune_jobs(
+        RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now()
+    )
 
     def measure(keys):
         for key in keys:

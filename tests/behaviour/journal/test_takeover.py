@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_belay.contract.actions import Retry
+from django_belay.contract.actions import Dismiss, Retry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL, State
@@ -18,7 +18,7 @@ from django_belay.storage.base import Applied, JobFilter
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.journal.compaction_helpers import run_compaction
+from tests.behaviour.journal.compaction_helpers import mark_undone, run_compaction
 from tests.behaviour.operations import ack_job, add, add_running, claim
 from tests.behaviour.storage.cleanup_jobs_helpers import add_failed_cleanup
 
@@ -85,13 +85,31 @@ def test_pruned_members_do_not_join_a_workflow_that_reuses_the_id(
             ack_job(store, clock, job)
         ack_job(store, clock, failing, Failed(error={}))
         clock.advance(timedelta(days=2))
-        assert store.prune_jobs(retention, now=clock.now()) == 3
+        assert store.prune_jobs(RetentionPolicy(retention), now=clock.now()) == 3
         ids = insert_workflow(store, "a", "d")
         ack_job(store, clock, claim(store, clock)[0])
         clock.advance(timedelta(days=2))
     with closing(own_journal()) as store:
-        store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
+        # As after an upgrade, the new owner would keep the failure.
+        store.prune_on_startup(RetentionPolicy(retention, keeps_problems=True), now=clock.now())
         assert [entry.job_id for entry in store.workflow_states("w")] == ids
+
+
+def test_new_owner_keeps_problems_but_not_those_beyond_the_bound(own_journal, clock):
+    policy = RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(days=7)), keeps_problems=True)
+    with closing(own_journal()) as store:
+        _, kept, dismissed = jobs = add_running(store, clock, 3)
+        for job in jobs:
+            ack_job(store, clock, job, Failed(error={}))
+        now = clock.advance(timedelta(days=8))
+        store.dismiss_old_failures(before=now, task_kinds=[], keep=2, now=now)
+        store.control(Dismiss(), [dismissed.id], now=now)
+        assert store.prune_jobs(policy, now=now) == 2
+    for _ in ("before a compaction", "after it"):
+        with closing(own_journal()) as store:
+            store.prune_on_startup(policy, now=now)
+            assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [kept.id]
+            run_compaction(store, clock)
 
 
 def test_failed_cleanup_survives_startup_and_compaction(own_journal: OwnJournal, clock: SimClock) -> None:
@@ -119,6 +137,7 @@ def test_retry_does_not_restore_pruned_relatives(
     retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
         [parent] = add_running(store, clock, queue="parents", workflow_id="w", wf_name="parent")
+        mark_undone(store, clock, parent)
         [child] = add_running(store, clock, parent_id=parent.id)
         [member] = add_running(store, clock, workflow_id="w", wf_name="member")
         for job in (child, member):
@@ -126,13 +145,15 @@ def test_retry_does_not_restore_pruned_relatives(
         clock.advance(timedelta(days=1))
         ack_job(store, clock, parent, Failed(error={}))
         clock.advance(timedelta(days=6))
-        assert store.prune_jobs(retention, now=clock.now()) == 2
+        assert store.prune_jobs(RetentionPolicy(retention), now=clock.now()) == 2
         if compaction == "complete":
             run_compaction(store, clock)
         elif compaction == "aborted":
             with pytest.raises(RuntimeError, match="aborted"):
                 run_compaction(store, clock, abort)
-        assert store.control(Retry(), [parent.id], now=clock.now())[0].state == "ready"
+        assert (
+            store.control(Retry(after_compensations=True), [parent.id], now=clock.now())[0].state == "ready"
+        )
     with closing(own_journal()) as store:
         store.prune_on_startup(RetentionPolicy(retention), now=clock.now())
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [parent.id]
@@ -147,6 +168,7 @@ def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
     retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
         [parent] = add_running(store, clock, queue="parents")
+        mark_undone(store, clock, parent)
         [child] = add_running(store, clock, parent_id=parent.id, workflow_id="w", wf_name="child")
         [member] = add_running(store, clock, workflow_id="w", wf_name="member")
         ack_job(store, clock, child, Failed(error={}))
@@ -154,12 +176,14 @@ def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
         for job in (parent, member):
             ack_job(store, clock, job, Failed(error={}))
         clock.advance(timedelta(days=6))
-        assert store.prune_jobs(retention, now=clock.now()) == 1
+        assert store.prune_jobs(RetentionPolicy(retention), now=clock.now()) == 1
         retried: list[int] = []
 
         def retry_parent(done: int) -> None:
             if not retried:
-                retried.append(store.control(Retry(), [parent.id], now=clock.now())[0].job_id)
+                retried.append(
+                    store.control(Retry(after_compensations=True), [parent.id], now=clock.now())[0].job_id
+                )
 
         run_compaction(store, clock, retry_parent)
         store.control(Retry(), [member.id], now=clock.now())

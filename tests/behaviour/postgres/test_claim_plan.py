@@ -296,6 +296,7 @@ def test_recording_a_step_does_not_read_a_long_history(connection: psycopg.Conne
 
 
 PRUNE_PARAMS = {
+    "keeps_problems": True,
     "state": "succeeded",
     "before": NOW - timedelta(hours=1),
     "after": datetime(1970, 1, 1, tzinfo=UTC),

@@ -23,6 +23,7 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Failed, Outcome, Snoozed, Succeeded
 from django_belay.exceptions import Contended, JobNotFound, Unavailable
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, NewStep, Storage
 from django_belay.storage.postgres import locks
 from django_belay.storage.postgres.claims import lock_queue
@@ -323,7 +324,7 @@ def test_prune_erase_retry_and_steps_do_not_deadlock(
 
         def prune(store: Storage) -> None:
             for _ in range(3):
-                store.prune_jobs({"failed": timedelta(0)}, now=clock.now(), limit=20)
+                store.prune_jobs(RetentionPolicy({"failed": timedelta(0)}), now=clock.now(), limit=20)
 
         race(
             prune,

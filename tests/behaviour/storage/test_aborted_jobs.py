@@ -9,6 +9,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
 from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import DECLARED
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from tests.behaviour.operations import ack_job, add_running
 
@@ -56,7 +57,7 @@ def test_cleanup_code_and_compensations_are_handled_separately(store, clock, ord
 def test_job_is_kept_as_long_as_its_compensating_job(store, clock, outcome):
     def prune():
         clock.advance(1)
-        return store.prune_jobs(dict.fromkeys(Retry.states, timedelta(0)), now=clock.now())
+        return store.prune_jobs(RetentionPolicy(dict.fromkeys(Retry.states, timedelta(0))), now=clock.now())
 
     abort = Cancellation(add_finished(store, clock, outcome, DECLARED), 1)
     assert prune() == 0

@@ -10,6 +10,7 @@ from django_belay.contract.state import TERMINAL
 from django_belay.engine.supervisor import cleanups
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.records.cleanup import COMPENSATING, Cancellation
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep
 from tests.behaviour.operations import ack_job, add_running, claim_one
 from tests.behaviour.storage.cleanup_jobs_helpers import add_failed_cleanup, add_parked, cancel
@@ -77,7 +78,7 @@ def test_cancellation_that_commits_late_is_found(store, clock):
 def test_cancelled_job_is_kept_as_long_as_its_cleanup_job(store, clock):
     def prune():
         clock.advance(1)
-        return store.prune_jobs({"cancelled": timedelta(0)}, now=clock.now())
+        return store.prune_jobs(RetentionPolicy({"cancelled": timedelta(0)}), now=clock.now())
 
     cancel(store, clock, saga := add_parked(store, clock), add_parked(store, clock, has_cleanup=False))
     assert prune() == 1
@@ -90,7 +91,7 @@ def test_cancelled_job_is_kept_as_long_as_its_cleanup_job(store, clock):
 def prune_all(store, clock):
     """Prune every job that may go, and return the IDs of the others."""
     clock.advance(1)
-    while store.prune_jobs(dict.fromkeys(TERMINAL, timedelta(0)), now=clock.now()):
+    while store.prune_jobs(RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(0))), now=clock.now()):
         pass
     return sorted(job.id for job in store.list_jobs(JobFilter(), limit=100))
 

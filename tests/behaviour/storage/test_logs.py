@@ -6,6 +6,7 @@ from unittest import mock
 
 from django_belay.contract.job import Lease
 from django_belay.records.job_log import MAX_BYTES
+from django_belay.records.retention import RetentionPolicy
 from tests.behaviour.operations import ack_job, add_running
 
 
@@ -19,7 +20,7 @@ def test_only_the_lease_holder_replaces_a_log(store, one_owner, clock):
     assert store.put_logs(leases[:1], [6], now=clock.now()) == []
     assert store.prune_signals(older_than=clock.advance(10)) == 0
     assert store.get_logs(ids) == [3, 2]
-    store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now())
+    store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now())
     store.put_logs(leases, [7, 8], now=clock.now())
     assert store.get_logs(ids) == [None, 8]
 

@@ -11,6 +11,7 @@ from django_belay.contract.actions import Cancel, Freeze, Unfreeze
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import Awaiting
+from django_belay.engine.options import DEFAULT_RETENTION
 from django_belay.records.reserved import WAIT_LIST
 from django_belay.records.wait_record import subscription_scope
 from django_belay.storage.base import Applied, Stale, Storage
@@ -170,10 +171,11 @@ def test_parent_is_woken_if_children_signal_was_lost(store: Storage, clock: SimC
     assert store.resettle_parents(now=clock.now()) == 1
 
 
-def test_subscriptions_are_pruned_after_job_finishes(store: Storage, clock: SimClock, job: Job) -> None:
+def test_subscriptions_are_pruned_after_their_job(store: Storage, clock: SimClock, job: Job) -> None:
     ack_job(store, clock, job, make_wait(job))
     assert store.prune_signals(older_than=clock.now()) == 0
     store.control(Cancel(reason="no"), [job.id], now=clock.now())
+    store.prune_jobs(DEFAULT_RETENTION, now=clock.advance(7 * 86_400))
     store.prune_signals(older_than=clock.now())
     assert store.list_signals(subscription_scope("orders", "shipped")) == []
 

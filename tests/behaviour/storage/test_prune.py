@@ -15,6 +15,7 @@ from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
 from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
 from django_belay.testing.clock import SimClock
@@ -35,7 +36,7 @@ RETENTION: dict[State, timedelta | None] = {"succeeded": DAY, "failed": 7 * DAY,
 
 
 def prune(store: Storage, clock: SimClock, **options: Any) -> int:
-    return store.prune_jobs(RETENTION, now=clock.now(), **options)
+    return store.prune_jobs(RetentionPolicy(RETENTION), now=clock.now(), **options)
 
 
 def remaining_ids(
@@ -154,11 +155,11 @@ def test_dependencies_and_children_are_kept_while_retry_is_possible(
     for job in (parent, claim_one(store, clock)):
         ack_job(store, clock, job, outcome)
     clock.advance(2 * DAY)
-    assert store.prune_jobs(retention, now=clock.now()) == 0
+    assert store.prune_jobs(RetentionPolicy(retention), now=clock.now()) == 0
     assert store.control(Retry(), [ids[0]], now=clock.now())[0].state == "ready"
     ack_job(store, clock, claim_one(store, clock))
     clock.advance(5 * DAY)
-    store.prune_jobs(retention, now=clock.now())
+    store.prune_jobs(RetentionPolicy(retention), now=clock.now())
     assert store.list_jobs(JobFilter(), limit=9) == []
 
 

@@ -8,6 +8,7 @@ from datetime import timedelta
 from django_belay.contract.job import JSON, Job, Lease
 from django_belay.contract.names import job_scope
 from django_belay.records.reserved import JOB_SIGNALS, STATE_SIGNAL
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running
@@ -35,7 +36,7 @@ def test_value_is_kept_for_as_long_as_its_job(store: Storage, clock: SimClock) -
     ack_job(store, clock, job)
     assert store.prune_signals(older_than=clock.advance(10)) == 0
     assert read(store, job) == 1
-    assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
+    assert store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now()) == 1
     assert read(store, job) is None
 
 
@@ -48,7 +49,7 @@ def test_pruning_a_job_deletes_only_its_own_records(store: Storage, clock: SimCl
         for name in names:
             store.write_signal(scope, name, 1, now=clock.now())
     ack_job(store, clock, pruned)
-    assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
+    assert store.prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now()) == 1
     assert [{signal.name for signal in store.list_signals(scope)} for scope in scopes] == [
         {"go"},
         names,

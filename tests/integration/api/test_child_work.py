@@ -15,6 +15,7 @@ from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.exceptions import JobError, StorageError
 from django_belay.records.missed_undos import describe_missed_undos
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import child_work
 from django_belay.testing import drain
 from tests.integration.api import programs
@@ -258,7 +259,9 @@ def test_children_of_an_interrupted_spawn_are_found(monkeypatch):
 @pytest.mark.parametrize(("is_covered", "expected"), [(False, {DELETED}), (True, set())])
 def test_pruned_descendants(clock, is_covered, expected):
     handle = sell(lambda ctx: covered(ctx, call, [["print"]]) if is_covered else call(ctx, [["print"]]))
-    storage_for_client().storage.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1))
+    storage_for_client().storage.prune_jobs(
+        RetentionPolicy({"succeeded": timedelta(0)}), now=clock.advance(1)
+    )
     assert storage_for_client().storage.children(get_child(handle).id) == []
     assert cancel(handle) == expected
 

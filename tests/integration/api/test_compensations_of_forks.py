@@ -16,6 +16,7 @@ from django_belay.db import storage_for_client, storage_for_worker
 from django_belay.engine.durable.compensations.ownership import take_compensations
 from django_belay.exceptions import InvalidInput
 from django_belay.records.cleanup import COMPENSATING
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain
 from tests.behaviour.concurrency import wait_until_blocked
@@ -42,7 +43,7 @@ def cancel(handle):
 def prune(clock):
     clock.advance(60)
     keep = dict.fromkeys(["succeeded", "cancelled"], timedelta(0))
-    while storage_for_client().storage.prune_jobs(keep, now=clock.now()):
+    while storage_for_client().storage.prune_jobs(RetentionPolicy(keep), now=clock.now()):
         pass
 
 

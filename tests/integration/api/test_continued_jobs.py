@@ -14,6 +14,7 @@ from django_belay.contract.state import TERMINAL
 from django_belay.engine.durable.children.child_waits import FEW_CHILDREN
 from django_belay.exceptions import ApprovalNotPending, BudgetExceeded, JobFailed, JobNotFound
 from django_belay.records.erasure import ERASED
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, simulated_time
 from tests.integration.manual_worker import storage
@@ -64,7 +65,7 @@ def list_ids(**criteria):
 
 def prune(clock, states=TERMINAL):
     for _ in range(2):  # A first link is pruned in the sweep after the last.
-        storage().prune_jobs(dict.fromkeys(states, timedelta(0)), now=clock.advance(1))
+        storage().prune_jobs(RetentionPolicy(dict.fromkeys(states, timedelta(0))), now=clock.advance(1))
 
 
 def test_duplicate_has_the_id_that_outlives_retention():

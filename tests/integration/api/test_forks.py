@@ -27,6 +27,7 @@ from django_belay import (
 from django_belay.contract.job import NewJob
 from django_belay.db import storage_for_client
 from django_belay.exceptions import Fail, InvalidInput, JobNotFound, PayloadErased, StorageError
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, override_belay, simulated_time
 
@@ -87,7 +88,9 @@ def result(handle):
 
 def prune(clock, state):
     clock.advance(timedelta(days=2))
-    return storage_for_client().storage.prune_jobs({state: timedelta(days=1)}, now=clock.now())
+    return storage_for_client().storage.prune_jobs(
+        RetentionPolicy({state: timedelta(days=1)}), now=clock.now()
+    )
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from django_belay._api.fork import prepare_fork
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.compensations.ownership import take_compensations
 from django_belay.exceptions import Fail, InvalidInput
+from django_belay.records.retention import RetentionPolicy
 from django_belay.records.shared_compensations import RELEASED
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain
@@ -271,7 +272,10 @@ def test_fork_sees_the_dismissal_of_a_cleanup_that_is_past_its_retention(clock):
     clock.advance(60)
     drain()
     client.dismiss(cleanup_jobs()[0].id)
-    assert storage_for_client().storage.prune_jobs({"failed": timedelta(0)}, now=clock.now()) == 0
+    assert (
+        storage_for_client().storage.prune_jobs(RetentionPolicy({"failed": timedelta(0)}), now=clock.now())
+        == 0
+    )
     clock.advance(60)
     assert finish(fork) == "succeeded"
 
@@ -282,7 +286,7 @@ def test_fork_is_frozen_once_an_earlier_release_has_pruned_the_failed_cleanup(cl
     fork = replace_during_outage()
     clock.advance(60)
     drain()
-    storage_for_client().storage.prune_jobs({"failed": timedelta(0)}, now=clock.now())
+    storage_for_client().storage.prune_jobs(RetentionPolicy({"failed": timedelta(0)}), now=clock.now())
     clock.advance(60)
     assert (finish(fork), "has been deleted" in last_error(fork)) == ("paused", True)
 

@@ -8,6 +8,7 @@ import pytest
 from django_belay import Workflow, client, conf, job
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import StepMismatch
+from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
@@ -42,7 +43,9 @@ def preview(handle, *flags):
 
 
 def prune_succeeded():
-    storage().prune_jobs({"succeeded": timedelta(0)}, now=conf.clock().now() + timedelta(days=1))
+    storage().prune_jobs(
+        RetentionPolicy({"succeeded": timedelta(0)}), now=conf.clock().now() + timedelta(days=1)
+    )
 
 
 def test_forked_job_leads_to_its_latest_fork():

@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from django_belay import conf
 from django_belay.queries.history import read_series
+from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.app import isolated_jobs, worker_jobs
@@ -46,7 +47,10 @@ def test_history_of_workers_and_sweepers_outlives_the_jobs(start_worker: StartWo
     assert totals() == expected
 
     later = timezone.now() + timedelta(days=1)
-    assert storage().prune_jobs(dict.fromkeys(("succeeded", "failed"), timedelta(0)), now=later) == 3
+    assert (
+        storage().prune_jobs(RetentionPolicy(dict.fromkeys(("succeeded", "failed"), timedelta(0))), now=later)
+        == 3
+    )
     if journal := conf.get().journal:
         stop_owner(Path(journal.directory))
         eventually(lambda: not JournalDirectory(Path(journal.directory)).is_locked())

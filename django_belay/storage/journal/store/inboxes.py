@@ -45,6 +45,15 @@ def _list_holders(txn: Transaction, inbox: Inbox) -> Iterator[Job]:
     return (job for job in jobs if inbox.first_id in (None, Inbox.of(job).first_id))
 
 
+def find_recipient(txn: Transaction, record: JSON) -> Job | None:
+    """Return the newest job at a message's address, if the message is for it."""
+    inbox = Inbox(record["address"], record["to"])
+    job = find_last_job(txn, Inbox(inbox.address))
+    if job is None and (row := txn.find(inbox.job_id or 0)):
+        job = row_to_job(row)
+    return job if job and Inbox.of(job).may_receive(record) else None
+
+
 def is_awaited(txn: Transaction, record: JSON) -> bool:
     """Return whether an unfinished job can still receive a message."""
     inbox = Inbox(record["address"], record["to"])

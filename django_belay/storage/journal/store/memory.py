@@ -274,6 +274,7 @@ class Memory:
     def prune(self, job: FinishedJob) -> None:
         """Hide a finished job from all reads. Its records stay on disk until a compaction removes them."""
         self.indexes.prune(job)
+        self.sweep_index.forget(job.id)
         self.finished_count -= 1
         for observer in self.observers:
             observer(0, {job.id: None}, {})

@@ -30,6 +30,7 @@ from .finished import FinishedJob
 from .inboxes import find_last_job
 from .indexes import RETRIABLE
 from .memory import Memory
+from .old_failures import find_unresolved_kind
 from .prune_cursor import PruneCursor
 from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
@@ -41,6 +42,7 @@ def prune_jobs(
     policy: RetentionPolicy,
     cursors: Mapping[State, PruneCursor],
     *,
+    only: State | None = None,
     now: datetime,
     limit: int,
     workflow_times: dict[str, int] | None = None,
@@ -55,16 +57,18 @@ def prune_jobs(
         jobs = memory.finished.oldest_first(state, since_ms=since_ms, until_ms=until_ms)
         return ((job.finished_at, job) for job in jobs)
 
+    problems = _Problems(memory, policy)
+
     def must_keep(period: timedelta, job: FinishedJob) -> bool:
         workflow_id = job.workflow_id
         if workflow_id is not None and workflow_times is not None:
             expired_at = job.finished_at + period // timedelta(milliseconds=1)
             if _is_workflow_id_reused(memory, job, expired_at, workflow_times):
                 workflow_id = None
-        return is_needed(_Candidate(memory, job, workflow_id, now), now=now)
+        return is_needed(_Candidate(memory, job, workflow_id, problems, now), now=now)
 
     pruned = 0
-    for state, period in policy.list_expiring():
+    for state, period in policy.list_expiring(only):
         read_expired = partial(read, state, floor_ms(now - period))
         unneeded = cursors[state].find_unneeded(read_expired, partial(must_keep, period))
         for job in islice(unneeded, limit - pruned):
@@ -101,12 +105,12 @@ def to_manifest_period(policy: RetentionPolicy) -> Retention:
     return Retention(unit="hours", amount=max(1, -(-longest // timedelta(hours=1))))
 
 
-def from_manifest_period(period: Retention, *, now_ms: int) -> RetentionPolicy:
+def from_manifest_period(period: Retention, *, now_ms: int, keeps_problems: bool = False) -> RetentionPolicy:
     """Return the policy that keeps the jobs of every state for a manifest's period."""
     milliseconds = period.milliseconds
     if milliseconds is None or milliseconds > now_ms:
         return RetentionPolicy()  # Nothing can have expired, and a timedelta may overflow.
-    return RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds)))
+    return RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds)), keeps_problems)
 
 
 def _is_workflow_id_reused(
@@ -146,18 +150,47 @@ def find_cleanups(
             yield cancellation.abort_key, cancellation.abort_step not in steps
 
 
+class _Problems:
+    """Finds the jobs that a policy keeps as problems, during one scan."""
+
+    def __init__(self, memory: Memory, policy: RetentionPolicy) -> None:
+        self._memory = memory
+        self._are_kept = policy.keeps_problems
+        self._workflows: dict[str, bool] = {}
+
+    def has_job(self, job_id: int) -> bool:
+        return self._are_kept and find_unresolved_kind(self._memory, job_id) is not None
+
+    def has_member(self, workflow_id: str) -> bool:
+        if workflow_id not in self._workflows:
+            members = self._memory.finished.list_members(workflow_id) if self._are_kept else []
+            failed = (job_id for job_id, _, state in members if state == "failed")
+            self._workflows[workflow_id] = any(map(self.has_job, failed))
+        return self._workflows[workflow_id]
+
+
 class _Candidate:
     """An :class:`~django_belay.records.retention.ExpiredJob` that decodes the job's row only if it has to."""
 
-    __slots__ = ("_job", "_link", "_memory", "_now", "_steps", "_workflow_id", "has_continued", "state")
+    __slots__ = (
+        "_job", "_link", "_memory", "_now", "_problems", "_steps", "_workflow_id", "has_continued", "is_problem",
+        "state",
+    )  # fmt: skip
 
-    def __init__(self, memory: Memory, job: FinishedJob, workflow_id: str | None, now: datetime) -> None:
+    def __init__(
+        self, memory: Memory, job: FinishedJob, workflow_id: str | None, problems: _Problems, now: datetime
+    ) -> None:
         self._memory = memory
         self._job = job
         self._workflow_id = workflow_id
         self._now = now
         self._link = _read_continued(memory, job) if job.state == "succeeded" else None
-        self._steps = memory.get_step_keys(job.id) if job.state in RETRIABLE else {}
+        self._problems = problems
+        # A job whose workflow ID was reused has been pruned before, and must not join the new workflow.
+        self.is_problem = (
+            job.state == "failed" and workflow_id == job.workflow_id and problems.has_job(job.id)
+        )
+        self._steps = memory.get_step_keys(job.id) if job.state in RETRIABLE and not self.is_problem else {}
         self.state = job.state
         self.has_continued = self._link is not None
 
@@ -206,12 +239,23 @@ class _Candidate:
         return parent_id is not None and self._memory.get_state(parent_id) in RETRIABLE
 
     @property
+    def has_undone_parent(self) -> bool:
+        parent_id = self._job.parent_id
+        if parent_id is None or self._problems.has_job(parent_id):
+            return False
+        return COMPENSATING in self._memory.get_step_keys(parent_id)
+
+    @property
     def has_unfinished_workflow(self) -> bool:
         return self._workflow_id in self._memory.indexes.workflows
 
     @property
     def has_retriable_workflow(self) -> bool:
         return self._workflow_id is not None and self._memory.finished.has_retriable_member(self._workflow_id)
+
+    @property
+    def has_problem_in_workflow(self) -> bool:
+        return self._workflow_id is not None and self._problems.has_member(self._workflow_id)
 
     @property
     def has_shared_budget(self) -> bool:

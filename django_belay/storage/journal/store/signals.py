@@ -20,7 +20,7 @@ from django_belay.storage.base.declarations import write
 from django_belay.storage.journal.state.tables import find_signal_job
 
 from . import transitions
-from .inboxes import is_awaited
+from .inboxes import find_recipient
 from .operations import atomic, locked
 from .row import Row, row_to_job
 from .steps import StepOperations, add_steps, to_run_status
@@ -160,7 +160,7 @@ class SignalOperations(StepOperations):
     def prune_signals(self, txn: Transaction, *, older_than: datetime, limit: int = 500) -> int:
         """Delete up to ``limit`` old signals, oldest first, and return the count (§8.7).
 
-        Signals to unfinished jobs and workflows are kept, because they may not have been read yet.
+        Signals to jobs and workflows that have not succeeded are kept, because they may not have been read yet.
         """
         read = partial(self.memory.state.signals.oldest_first, until_ms=floor_ms(older_than))
         unneeded = self.memory.sweep_index.signal_cursor.find_unneeded(read, partial(_is_needed, txn))
@@ -200,7 +200,7 @@ def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
 
 
 def _is_needed(txn: Transaction, key: str) -> bool:
-    """Return whether a signal is for an unfinished job or workflow, or is a record within its lifetime."""
+    """Return whether a signal is for a job or workflow that may run again, or is a record within its lifetime."""
     scope, _, name = key.partition("\0")
     job_id = find_signal_job(key)
     if job_id is not None:
@@ -210,8 +210,13 @@ def _is_needed(txn: Transaction, key: str) -> bool:
     if scope.startswith(select(Place.SCOPE, Lifetime.UNFINISHED)):
         scope = f"job:{name}"
     if scope in select(Place.SCOPE, Lifetime.RECIPIENT):
-        return is_awaited(txn, txn.memory.state.signals[key]["payload"])
-    return parse_job_scope(scope) in txn.indexes.open or parse_workflow_scope(scope) in txn.indexes.workflows
+        record = txn.memory.state.signals[key]["payload"]
+        job = find_recipient(txn, record)
+        return job is not None and job.state != "succeeded"
+    if (workflow_id := parse_workflow_scope(scope)) is not None:
+        return workflow_id in txn.indexes.workflows or txn.memory.finished.has_retriable_member(workflow_id)
+    job_id = parse_job_scope(scope)
+    return job_id is not None and txn.get_state(job_id) not in (None, "succeeded")
 
 
 def _to_signal(row: dict[str, Any]) -> Signal:

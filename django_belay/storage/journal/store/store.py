@@ -6,7 +6,7 @@ under the journal's lock, and return once its records are durable.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import copy
 from datetime import UTC, datetime, timedelta
@@ -31,6 +31,7 @@ from .insert import InsertOperations
 from .memory import Memory, Observer, Profile
 from .messages import MessageOperations
 from .notify import LocalListener, Notifier
+from .old_failures import dismiss_old_failures
 from .operations import locked
 from .outbox import OutboxOperations
 from .rates import RateOperations
@@ -108,11 +109,19 @@ class JournalOperations(
         return {**values, "index_lag_s": self.index_lag()}
 
     def prune_jobs(
-        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
+        self, policy: RetentionPolicy, *, state: State | None = None, now: datetime, limit: int = 500
     ) -> int:
         with self.journal.lock:
             cursors = self.memory.sweep_index.job_cursors
-            return prune_jobs(self.memory, RetentionPolicy(retention), cursors, now=now, limit=limit)
+            return prune_jobs(self.memory, policy, cursors, only=state, now=now, limit=limit)
+
+    def dismiss_old_failures(
+        self, *, before: datetime, task_kinds: Sequence[str], keep: int, now: datetime, limit: int = 500
+    ) -> Mapping[str, Sequence[int]]:
+        dismiss = partial(
+            dismiss_old_failures, before=before, task_kinds=frozenset(task_kinds), keep=keep, limit=limit
+        )
+        return self._write("dismiss", now, dismiss)
 
     @write(repeatable=True)
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:

@@ -36,6 +36,8 @@ class SweepIndex:
     Attributes:
         aborted: The finish time of each failed or cancelled job that may need a cleanup, by ID. A search removes
             the jobs that need none, and any change to a job or its steps adds it again.
+        unresolved: The kind of each failed job that pruning has found to be unresolved, by ID. This saves
+            decoding its row in every scan.
         starting: The address of each unread message that can still start a job, by table key.
         parents: The jobs that may wait for children although none is unfinished.
         workflows: The unfinished workflows in which a member has changed.
@@ -61,6 +63,7 @@ class SweepIndex:
             for name in RETRIABLE
             for job in indexes.finished.oldest_first(name, until_ms=2**63 - 1)
         }
+        self.unresolved: dict[int, str] = {}
         self.starting: dict[str, str] = {}
         for key in state.signals.list_keys(INBOX_SCOPE):
             self._index_signal(key, state.signals.get(key))
@@ -71,6 +74,7 @@ class SweepIndex:
             if row is not None:
                 self._index_job(row)
         for job_id, row in rows.items():
+            self.unresolved.pop(job_id, None)
             if row is not None and row["state"] in RETRIABLE:
                 self.aborted[job_id] = row["finished_at"] or 0
         for step in tables.get("steps", {}).values():
@@ -80,6 +84,11 @@ class SweepIndex:
                     self.aborted[job.id] = job.finished_at or 0
         for key, signal in tables.get("signals", {}).items():
             self._index_signal(key, signal)
+
+    def forget(self, job_id: int) -> None:
+        """Remove a job that has been pruned."""
+        self.aborted.pop(job_id, None)
+        self.unresolved.pop(job_id, None)
 
     def _index_job(self, row: Row) -> None:
         indexes = self._indexes

@@ -20,6 +20,7 @@ from django_belay.exceptions import (
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.records.cleanup import is_compensating
+from django_belay.records.retention import RetentionPolicy
 from tests.integration.api.recovery import tickets
 from tests.integration.api.recovery.accidents import ACCIDENTS, DAY_S, AccidentWorker
 from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
@@ -167,11 +168,9 @@ class IncidentSimulation(Simulation):
         self.wait()
         before = self.note_states()
         self.clock.advance(days * DAY_S)
-        storage, periods = (
-            storage_for_client().storage,
-            conf.worker_options().retention_policy.list_expiring(),
-        )
-        while sum(storage.prune_jobs({state: period}, now=self.clock.now()) for state, period in periods):
+        # As if the project had set its periods, so that problems are pruned too.
+        policy = RetentionPolicy(conf.worker_options().retention_policy.periods)
+        while storage_for_client().storage.prune_jobs(policy, now=self.clock.now()):
             pass
         pruned = sorted(before - {one.id for one in list_jobs()})
         self.ledger.pruned.update(pruned)

@@ -9,6 +9,7 @@
 WITH page AS MATERIALIZED (
   SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.workflow_id,
          j.parent_id, {has_continued} AS has_continued,
+         %(keeps_problems)s::bool AND {is_unresolved} AS is_problem,
          j.meta ?| '{$budget_shared,$budget_ancestors}' AS has_shared_budget,
          CASE WHEN {has_continued} AND {first_id} = j.id THEN (
            SELECT true FROM belay_jobs AS c
@@ -51,15 +52,25 @@ WITH page AS MATERIALIZED (
            LIMIT 1) AS is_unfinished,
          (SELECT true FROM belay_jobs AS m
            WHERE m.workflow_id = w.workflow_id AND m.state IN ('failed', 'cancelled')
-           LIMIT 1) AS is_retriable
+           LIMIT 1) AS is_retriable,
+         CASE WHEN %(keeps_problems)s::bool AND %(state)s::text <> 'succeeded' THEN (
+           SELECT true FROM belay_jobs AS j
+            WHERE j.workflow_id = w.workflow_id AND j.state IN ('failed', 'cancelled') AND {is_unresolved} IS TRUE
+            LIMIT 1
+         ) END AS has_problem
     FROM (SELECT DISTINCT page.workflow_id FROM page WHERE page.workflow_id IS NOT NULL) AS w
 )
 SELECT page.id, %(state)s::text, page.finished_at, page.inserted_at,
        CASE WHEN page.unique_mode = 'window' THEN page.unique_key END,
        (SELECT p.state FROM belay_jobs AS p WHERE p.id = page.parent_id),
-       page.has_cleanup IS TRUE, page.is_failed_cleanup IS TRUE, page.is_undone_parent IS TRUE,
+       CASE WHEN %(state)s::text <> 'succeeded' AND (
+         SELECT true FROM belay_steps AS s WHERE s.job_id = page.parent_id AND s.name = '$cleanup:compensating'
+       ) THEN (
+         SELECT NOT (%(keeps_problems)s::bool AND {is_unresolved}) FROM belay_jobs AS j WHERE j.id = page.parent_id
+       ) END IS TRUE,
+       page.is_problem, page.has_cleanup IS TRUE, page.is_failed_cleanup IS TRUE, page.is_undone_parent IS TRUE,
        page.has_continued, page.has_later_link IS TRUE,
-       w.is_unfinished IS TRUE, w.is_retriable IS TRUE,
+       w.is_unfinished IS TRUE, w.is_retriable IS TRUE, w.has_problem IS TRUE,
        page.has_shared_budget IS TRUE, page.has_children IS TRUE
   FROM page LEFT JOIN workflows AS w ON w.workflow_id = page.workflow_id
  ORDER BY page.finished_at, page.id

@@ -1,5 +1,5 @@
 -- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
--- Keep the signals of unfinished jobs and workflows, which may still need them.
+-- Keep the signals of the jobs and workflows that have not succeeded, which may still need them or be retried.
 -- The kept_* parameters list the reserved records that have each lifetime in records/reserved.py.
 -- Scalar subqueries are used because a join might scan all jobs for a few signals.
 -- Examine one page of signals from "since" on. Return the number deleted, and the time at which the next page
@@ -15,14 +15,17 @@ WITH next_page AS MATERIALIZED (
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint
                              WHEN s.scope ^@ ANY(%(kept_while_unfinished)s::text[]) THEN {subscriber} END
-             AND (s.name = ANY(%(kept_with_job)s::text[]) OR j.state NOT IN ('succeeded', 'failed', 'cancelled'))) IS NULL
+             AND (s.name = ANY(%(kept_with_job)s::text[]) OR j.state <> 'succeeded')) IS NULL
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1) IS NULL
+     AND (SELECT 1 FROM belay_jobs AS j
+           WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
+             AND j.state IN ('failed', 'cancelled') LIMIT 1) IS NULL
      AND CASE WHEN s.scope ^@ ANY(%(kept_in_line)s::text[]) THEN 1
               WHEN s.scope = ANY(%(kept_for_recipient)s::text[]) THEN (
            SELECT 1 FROM belay_jobs AS j
-            WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled') AND {may_receive})
+            WHERE j.id = {last_job} AND j.state <> 'succeeded' AND {may_receive})
          END IS NULL
    ORDER BY s.inserted_at
    LIMIT %(limit)s::int
