@@ -29,7 +29,7 @@ from django_belay._api.cron_job import (
     to_pause_row,
     to_stored,
 )
-from django_belay._api.timezones import MUST_BE_AWARE, to_aware
+from django_belay._api.timezones import MUST_BE_AWARE, require_zone, to_aware
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
@@ -157,7 +157,8 @@ def put(
         kind: The job function to enqueue, or its kind.
         input: The job's arguments, as Python values for a job function or as JSON for a kind.
         timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``
-            sets for this schedule, or UTC.
+            sets for this schedule, or UTC. Unless ``TIME_ZONE`` is UTC, an expression with a fixed hour or
+            day needs one.
         catch_up: Which missed slots to enqueue: ``"latest"`` (the default), ``"all"`` or ``"none"``.
         paused: Whether the schedule is paused. ``None`` keeps the current value.
         **options: The job's ``queue``, ``priority``, ``max_attempts``, ``partition_key``, ``meta`` or
@@ -359,8 +360,10 @@ def _build_row(
     parse_schedule(expression, timezone)
     if catch_up is not None and catch_up not in CATCH_UP:
         raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")
-    existing = _Schedules.read().merged.get(name)
+    entries = _Schedules.read()
+    existing, configured = entries.merged.get(name), entries.settings.get(name)
     _reject_external(existing)
+    require_zone(expression, timezone or (configured.timezone if configured else None))
     if paused is None:
         paused = existing is not None and existing.paused
     row = CronRow(

@@ -8,13 +8,31 @@ aware times in every project.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import overload
 
 from django.conf import settings
 from django.utils.timezone import get_default_timezone, is_naive, localtime, make_aware, make_naive
 
+from django_belay.exceptions import InvalidCron
+from django_belay.parsing.cron import Schedule, parse_schedule
+
 MUST_BE_AWARE = "must be an aware datetime. Use django.utils.timezone.now() or make_aware()."
+
+
+def is_project_in_utc() -> bool:
+    """Return whether ``TIME_ZONE`` is UTC, under any of its names. Only a fixed zone has an offset without a date."""
+    return not settings.TIME_ZONE or get_default_timezone().utcoffset(None) == timedelta(0)
+
+
+def require_zone(expression: str, timezone: str | None) -> None:
+    """Raise ``InvalidCron`` if a schedule without a time zone could mean either UTC or ``TIME_ZONE``."""
+    schedule = parse_schedule(expression)
+    if not timezone and isinstance(schedule, Schedule) and schedule.is_local and not is_project_in_utc():
+        raise InvalidCron(
+            f"A schedule at {expression!r:.80} needs a timezone, because TIME_ZONE is not UTC. Use "
+            f"{settings.TIME_ZONE!r} for local time, or 'UTC' to keep the times of an existing schedule."
+        )
 
 
 def to_aware(value: datetime) -> datetime | None:

@@ -18,6 +18,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, schedules
 from django_belay._api import queue_names
+from django_belay._api.timezones import is_project_in_utc, require_zone
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.validation import MAX_INT4
 from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
@@ -101,6 +102,8 @@ class CronForm(forms.Form):
             del self.fields["name"]
         self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
         self.fields["timezone"].widget.suggestions = sorted(available_timezones())
+        if not is_project_in_utc():
+            self.fields["timezone"].help_text = ""
         self.known_queues = queue_names.get_known_names()
         self.fields["queue"].widget.suggestions = sorted(self.known_queues)
         for name in self.hidden_values:
@@ -125,9 +128,11 @@ class CronForm(forms.Form):
 
     def clean_timezone(self) -> str:
         """Default to an explicit "UTC", because a row without a time zone inherits the one in settings."""
-        zone: str = self.cleaned_data["timezone"] or "UTC"
+        zone: str = self.cleaned_data["timezone"]
         try:
-            return str(find_zone(zone))
+            if "expression" in self.cleaned_data:
+                require_zone(self.cleaned_data["expression"], zone)
+            return str(find_zone(zone or "UTC"))
         except BelayError as error:
             raise forms.ValidationError(str(error)) from error
 

@@ -22,6 +22,7 @@ from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._api.rate_options import get_step_quotas
+from django_belay._api.timezones import require_zone
 from django_belay._compat.django import is_test_run
 from django_belay._platform import IS_FOR_PRODUCTION
 from django_belay.checks import _drivers
@@ -31,6 +32,7 @@ from django_belay.checks._callbacks import (
     check_handler_keys,
     check_options,
 )
+from django_belay.checks._decorators import check_decorators
 from django_belay.checks._tenants import check_tenants
 from django_belay.conf import _default_journal, exception_paths
 from django_belay.conf.removed import list_ignored
@@ -344,6 +346,7 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
         )
     if definition.extension is None:  # Another framework's task has no callable options.
         yield from check_options(definition)
+        yield from check_decorators(definition)
     if options.on_failure is not None and (handler := registry.find(options.on_failure)):
         yield from check_failure_handler(definition, handler)
     elif options.on_failure is not None:
@@ -459,7 +462,11 @@ def _check_identity_meta(config: conf.Settings) -> Iterator[checks.CheckMessage]
 
 def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     for cron in config.crons.values():
-        yield from _check_schedule_value(cron.name, "expression", partial(parse_schedule, cron.expression))
+        zone = partial(require_zone, cron.expression, cron.timezone)
+        invalid = list(
+            _check_schedule_value(cron.name, "expression", partial(parse_schedule, cron.expression))
+        )
+        yield from invalid or _check_schedule_value(cron.name, "timezone", zone)
         yield from _check_schedule_value(cron.name, "timezone", partial(find_zone, cron.timezone))
         if cron.kind not in registry and cron.kind != conf.MISSING_KIND:
             yield checks.Warning(

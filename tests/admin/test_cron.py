@@ -128,7 +128,9 @@ def test_celery_tasks_are_listed_without_internal_arguments(monkeypatch: pytest.
 
 
 def test_editing_keeps_the_unique_window(admin_client: Client) -> None:
-    schedules.put("digest", "@daily", ENTRY["kind"], {"order_id": 7}, unique={"key": "k", "within": 60})
+    schedules.put(
+        "digest", "@daily", ENTRY["kind"], {"order_id": 7}, timezone="UTC", unique={"key": "k", "within": 60}
+    )
     assert admin_client.get(change_url("digest")).context["form"]["unique"].value() == "k"
     save(admin_client, change_url("digest"), **ENTRY, unique="new")
     assert schedules.get("digest").options["unique"] == {"key": "new", "within": 60}
@@ -162,7 +164,7 @@ def test_changed_expression_requires_new_preview(admin_client: Client) -> None:
     ],
 )
 def test_invalid_schedule_shows_field_error(admin_client: Client, data: dict[str, str], field: str) -> None:
-    schedules.put("taken", "@daily", "belay_testapp.plain", {"number": 1})
+    schedules.put("taken", "@daily", "belay_testapp.plain", {"number": 1}, timezone="UTC")
     page = admin_client.post(ADD, {**ENTRY, **data})
     assert page.status_code == 200
     assert list(page.context["form"].errors) == [field]
@@ -194,7 +196,7 @@ def test_schedule_from_settings_can_be_paused(admin_client: Client) -> None:
 
 
 def test_schedule_changes_require_permissions() -> None:
-    schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 1})
+    schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 1}, timezone="UTC")
     viewer = user_with("view_cron")
     runner = user_with("view_cron", "run_cron", name="runner")
     changer = user_with("view_cron", "change_cron", name="changer")
@@ -210,7 +212,14 @@ def test_schedule_changes_require_permissions() -> None:
 
 
 def test_hidden_input_is_preserved() -> None:
-    schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 123456789}, meta={"who": "Jane Doe"})
+    schedules.put(
+        "digest",
+        "@daily",
+        "belay_testapp.plain",
+        {"number": 123456789},
+        timezone="UTC",
+        meta={"who": "Jane Doe"},
+    )
     client = user_with("view_cron", "change_cron")
     page = client.get(change_url("digest")).content.decode()
     assert "123456789" not in page
@@ -272,14 +281,22 @@ def test_malformed_schedule_is_shown_as_invalid(admin_client: Client) -> None:
 def test_dot_names_are_rejected(admin_client: Client, name: str) -> None:
     preview = admin_client.post(ADD, {**ENTRY, "name": name})
     assert preview.context["form"].errors["name"] == ["This name cannot be used in a URL."]
-    schedules.put(name, "0 8 * * *", "belay_testapp.send_receipt", input={"order_id": 7})
+    schedules.put(name, "0 8 * * *", "belay_testapp.send_receipt", timezone="UTC", input={"order_id": 7})
     assert page_url("cron_change", name) == reverse("admin:belay_cron_changelist")
 
 
 def test_blank_timezone_overrides_settings_with_utc(admin_client: Client) -> None:
     """The form must store UTC explicitly, or the schedule would inherit the time zone from settings."""
-    entry = {"expression": "0 8 * * *", "kind": "belay_testapp.plain", "input": {"number": 1}}
+    entry = {"expression": "0 * * * *", "kind": "belay_testapp.plain", "input": {"number": 1}}
     with override_belay(CRONS={"nightly": {**entry, "timezone": "Asia/Tokyo"}}):
         data = {**entry, "input": '{"number": 1}', "catch_up": "latest", "timezone": ""}
         save(admin_client, change_url("nightly"), **data)
         assert schedules.get("nightly").timezone == "UTC"
+
+
+def test_fixed_hour_needs_a_time_zone_outside_utc(admin_client: Client) -> None:
+    form = admin_client.post(ADD, {**ENTRY, "timezone": ""}).context["form"]
+    assert "needs a timezone" in form.errors["timezone"][0]
+    assert (
+        not admin_client.post(ADD, {**ENTRY, "timezone": "", "expression": "@hourly"}).context["form"].errors
+    )

@@ -186,14 +186,14 @@ def test_job_pages_require_view_permission(client: Client, page: str) -> None:
 
 @pytest.mark.parametrize("model", ["queue", "cron"])
 def test_job_links_require_view_permission(admin_client: Client, model: str) -> None:
-    schedules.put("mail", "@daily", "belay_testapp.plain", {"number": 1})
+    schedules.put("mail", "@daily", "belay_testapp.plain", {"number": 1}, timezone="UTC")
     page, link = reverse(f"admin:belay_{model}_change", args=["mail"]), reverse("admin:belay_job_changelist")
     assert f'href="{link}?' in admin_client.get(page).content.decode()
     assert f'href="{link}?' not in user_with(f"view_{model}").get(page).content.decode()
 
 
 def test_queue_and_schedule_links_require_view_permission(viewer: Client, admin_client: Client) -> None:
-    schedules.put("digest", "0 8 * * *", "belay_testapp.echo", input={"value": 1})
+    schedules.put("digest", "0 8 * * *", "belay_testapp.echo", timezone="UTC", input={"value": 1})
     job = schedules.run_now("digest")
     links = [
         reverse("admin:belay_queue_change", args=["default"]),

@@ -74,13 +74,13 @@ def test_controls_do_not_take_over_an_elixir_schedule(belay_clock: SimClock) -> 
     with pytest.raises(InvalidCron, match="another SDK"):
         schedules.run_now("theirs")
     with pytest.raises(InvalidCron, match="another SDK"):
-        schedules.put("theirs", "@daily", jobs.echo, {"value": 1})
+        schedules.put("theirs", "@daily", jobs.echo, {"value": 1}, timezone="UTC")
     with pytest.raises(CommandError, match="another SDK"):
         command("belay_cron", "run", "theirs", "--dry-run")
     run_scheduler(belay_clock)
     assert (Job.objects.count(), Cron.objects.get().opts) == (0, {"schedule_in": 5})
     schedules.delete("theirs")
-    assert not schedules.put("theirs", "@daily", jobs.echo, {"value": 1}).is_external
+    assert not schedules.put("theirs", "@daily", jobs.echo, {"value": 1}, timezone="UTC").is_external
 
 
 @pytest.mark.parametrize("expression", ["* * * * *", "5/15 * * * *"])

@@ -48,7 +48,7 @@ def test_pages_stay_in_their_site(
     flow = Workflow("release")
     flow.add("build", jobs.plain, 1)
     workflow = flow.enqueue().id
-    schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1})
+    schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1}, timezone="UTC")
     wait_for_index()
 
     def check(path: str, data: dict[str, Any] | None = None) -> Any:

@@ -205,4 +205,4 @@ def _create_backlog(now: datetime) -> None:
             )
         )
     schedules.put("nightly", "0 3 * * *", report, {"topic": "sales"}, timezone="Europe/Berlin")
-    schedules.put("release", "0 6 1 * *", run_stage, {"stage": "build"}, paused=True)
+    schedules.put("release", "0 6 1 * *", run_stage, {"stage": "build"}, timezone="UTC", paused=True)

@@ -130,7 +130,7 @@ def test_pause_queue(tab: AdminTab) -> None:
 
 
 def test_double_click_runs_schedule_once(tab: AdminTab) -> None:
-    schedules.put("digest", "@daily", jobs.plain, {"number": 1})
+    schedules.put("digest", "@daily", jobs.plain, {"number": 1}, timezone="UTC")
     page = tab.open("/admin/belay/cron/digest/change/")
     page.get_by_role("button", name="Run now").click()
     methods: list[str] = []

@@ -177,4 +177,4 @@ def create_activity(now: datetime) -> None:
             )
         )
     schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1}, timezone="Europe/Berlin")
-    schedules.put("invoices", "0 6 1 * *", jobs.plain, {"number": 1}, paused=True)
+    schedules.put("invoices", "0 6 1 * *", jobs.plain, {"number": 1}, timezone="UTC", paused=True)

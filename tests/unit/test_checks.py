@@ -48,7 +48,7 @@ def test_project_has_no_errors() -> None:
         ({"CRONS": {"a": {}}}, "belay.E010"),
         ({"CRONS": {"a": {"expression": "@dayly", "kind": "x"}}}, "belay.E011"),
         ({"CRONS": {"a": {"expression": "@daily", "kind": "x", "timezone": "Mars"}}}, "belay.E011"),
-        ({"CRONS": {"a": {"expression": "@daily", "kind": "x", "options": {"color": 1}}}}, "belay.E011"),
+        ({"CRONS": {"a": {"expression": "@hourly", "kind": "x", "options": {"color": 1}}}}, "belay.E011"),
         ({"QUEUES": {"a": {"rate": {"allowed": 1}}}}, "belay.E003"),
         ({"QUEUES": {"a": {"rate": {"allowed": 1, "period": 60, "estimate": 2}}}}, "belay.E003"),
         ({"ENCRYPTION_KEYS": [b""]}, "belay.E012"),
@@ -96,7 +96,7 @@ def test_schedule_is_validated_against_its_job() -> None:
     def digest(days: int) -> None: ...
 
     def error_text(**entry: Any) -> str:
-        message = check_settings(CRONS={"a": {"expression": "@daily", "kind": "shop.digest", **entry}})[
+        message = check_settings(CRONS={"a": {"expression": "@hourly", "kind": "shop.digest", **entry}})[
             "belay.E011"
         ]
         return f"{message.msg} {message.hint}"
@@ -125,7 +125,7 @@ def test_schedule_with_an_unconfigured_queue() -> None:
 
     def ids(queue: object) -> set[str]:
         entry = {
-            "expression": "@daily",
+            "expression": "@hourly",
             "kind": "shop.digest",
             "input": {"days": 1},
             "options": {"queue": queue},
@@ -361,7 +361,7 @@ def test_every_check_id_is_documented() -> None:
 
 
 def test_schedule_without_a_kind_is_reported_once() -> None:
-    added = check_settings(CRONS={"a": {"expression": "@daily"}}).keys() - check_settings().keys()
+    added = check_settings(CRONS={"a": {"expression": "@hourly"}}).keys() - check_settings().keys()
     assert added == {"belay.E010"}
 
 

@@ -85,7 +85,7 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
             return ["skip", "It is already imported."]
         return ["skip", "A different schedule has this name. Delete that schedule to import this task."]
     put = schedules.put if apply else schedules.check
-    put(task.name, expression, task.task, input, timezone=zone, paused=paused, **options)
+    put(task.name, expression, task.task, input, timezone=zone or "UTC", paused=paused, **options)
     details = [f"{task.task} at '{expression}'{f' ({zone})' if zone else ''}{', paused' if paused else ''}."]
     if starts_later:
         details.append(f"start_time is not imported. Resume the schedule at {task.start_time}.")

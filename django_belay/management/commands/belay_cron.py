@@ -166,7 +166,8 @@ def _add_put_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--timezone",
         metavar="ZONE",
-        help='A time zone such as Europe/Berlin. Defaults to the schedule\'s zone in BELAY["CRONS"], or UTC.',
+        help='A time zone such as Europe/Berlin. Defaults to the schedule\'s zone in BELAY["CRONS"], or UTC. '
+        "Unless TIME_ZONE is UTC, an expression with a fixed hour or day needs one.",
     )
     parser.add_argument("--catch-up", choices=CATCH_UP, help="Which missed runs to enqueue after downtime.")
     state = parser.add_mutually_exclusive_group()

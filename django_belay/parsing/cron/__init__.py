@@ -119,11 +119,13 @@ class Schedule:
         expression: The original expression.
         zone: The time zone in which the expression is evaluated.
         is_fixed: Whether the expression lists fixed times of day, which each run once per local day.
+        is_local: Whether the expression leaves out some hours or days, so that its time zone matters.
     """
 
     expression: str
     zone: tzinfo
     is_fixed: bool
+    is_local: bool
     # The expression normalized for cronsim.
     normalized: str = field(repr=False)
 
@@ -211,6 +213,7 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | I
         expression=expression,
         zone=find_zone(timezone),
         is_fixed=_is_fixed(texts, values),
+        is_local=_is_local(values),
         normalized=" ".join([*fields, wall_clock.BOTH_DAYS + weekdays if needs_both_days else weekdays]),
     )
 
@@ -281,6 +284,12 @@ def _split(expression: object) -> list[str]:
     if len(texts) != len(_FIELDS):
         raise _syntax_error(expression, f"expected 5 fields, got {len(texts)}")
     return texts
+
+
+def _is_local(values: Sequence[frozenset[int]]) -> bool:
+    _minutes, hours, days, months, weekdays = values
+    kept = hours, days, months, {weekday % 7 for weekday in weekdays}
+    return not all(numbers >= set(one.all_values) for one, numbers in zip(_FIELDS[1:], kept, strict=True))
 
 
 def _parse_field(field: _Field, text: str, expression: str) -> frozenset[int]:

@@ -73,7 +73,7 @@ class TestPartition:
         omitted = sync.enqueue()
         sync.enqueue(again=True)
         parent.enqueue()
-        schedules.put("sync", "@daily", sync)
+        schedules.put("sync", "@daily", sync, timezone="UTC")
         schedules.run_now("sync")
         drain()
         client.fork(omitted.id)

@@ -49,7 +49,8 @@ def settings_with(**changes: Any) -> override_belay:
 
 
 @pytest.fixture(autouse=True)
-def clock() -> Iterator[SimClock]:
+def clock(settings: Any) -> Iterator[SimClock]:
+    settings.TIME_ZONE = "UTC"
     CLOCK.set(START)
     with settings_with():
         yield CLOCK

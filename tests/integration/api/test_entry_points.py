@@ -171,7 +171,7 @@ def capture_language():
 def test_run_now_takes_the_meta_and_locale_of_its_caller():
     function = job(kind="entry.report")(lambda: None)
     with override_belay(META=[f"{__name__}.capture_language"], CARRY_LOCALE=True):
-        schedules.put("report", "@yearly", function)
+        schedules.put("report", "@yearly", function, timezone="UTC")
         with translation.override("de"):
             meta = schedules.run_now("report").job.meta
     assert (meta["language"], meta["$locale"][0]) == ("de", "de")

@@ -39,7 +39,7 @@ def define(function=lambda: None, **options):
 
 def fire(function, clock, *, late=0, **options):
     """Enqueue the run of 11:00 some seconds late, and return its handle."""
-    schedules.put("lunch", "0 11 * * *", function, **options)
+    schedules.put("lunch", "0 11 * * *", function, timezone="UTC", **options)
     crons = Crons()
     clock.set(ELEVEN + timedelta(seconds=late))
     [handle] = crons.fire()
@@ -180,7 +180,7 @@ def test_every_link_sees_the_schedule(clock, is_async):
 
 def test_links_of_run_now_have_a_name_but_no_slot():
     seen = set()
-    schedules.put("lunch", "@yearly", define_export(seen))
+    schedules.put("lunch", "@yearly", define_export(seen), timezone="UTC")
     schedules.run_now("lunch")
     drain(with_scheduled=True, raise_failures=True)
     assert {one[:3] for one in seen} == {(page, "lunch", None) for page in (1, 2, 3)}

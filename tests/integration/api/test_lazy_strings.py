@@ -71,7 +71,7 @@ def test_meta_and_keys():
 
 
 def test_schedule():
-    schedules.put("lazy", "@daily", "lazy.typed", {"text": YES}, meta={"a": YES})
+    schedules.put("lazy", "@daily", "lazy.typed", {"text": YES}, timezone="UTC", meta={"a": YES})
     with translation.override("fr"):
         assert stored(schedules.run_now("lazy"))[:2] == ({"text": "Ja"}, {"a": "Ja"})
 

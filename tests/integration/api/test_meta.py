@@ -62,7 +62,7 @@ def test_meta_is_added_by_every_enqueue_method() -> None:
     client.enqueue_job("Elsewhere.Mailer", {"to": 7})
     TENANT.reset(token)
     drain()  # The child job inherits its parent's tenant.
-    schedules.put("nightly", "0 3 * * *", jobs.echo, {"value": 1})
+    schedules.put("nightly", "0 3 * * *", jobs.echo, {"value": 1}, timezone="UTC")
     schedules.run_now("nightly")
     assert stored_meta() == [*[{"region": "eu", "tenant": "acme"}] * 4, {"region": "eu", "tenant": "public"}]
 

@@ -249,7 +249,7 @@ def test_invalid_and_unregistered_schedules():
 
 
 def set_cron(settings, expression, **options):
-    entry = {"expression": expression, "kind": ECHO, "input": {"value": 1}, **options}
+    entry = {"expression": expression, "kind": ECHO, "input": {"value": 1}, "timezone": "UTC", **options}
     settings.BELAY = {**settings.BELAY, "CRONS": {"report": entry}}
 
 
@@ -291,7 +291,7 @@ def test_edited_schedule_has_not_missed_earlier_runs(belay_clock, settings):
 
 
 def test_schedule_fired_by_a_clock_set_ahead():
-    schedules.put("report", "@daily", jobs.echo, {"value": 1})
+    schedules.put("report", "@daily", jobs.echo, {"value": 1}, timezone="UTC")
     slot = datetime.now(UTC).replace(microsecond=0) + timedelta(days=30)
     storage().fire_cron(NewJob(kind="k", cron_name="report", cron_slot=slot), now=datetime.now(UTC))
     send_heartbeat()

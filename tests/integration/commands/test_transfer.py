@@ -64,7 +64,7 @@ def populate() -> None:
     queues.put("mail", limit=3, rate={"allowed": 5, "period": 60, "strict": True})
     queues.pause("ai")
     storage.pause_queue("mail", node="n1", now=now)
-    schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1})
+    schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1}, timezone="UTC")
     storage.debit_counters([("queue:mail", window_start(now, 60), 3)], now=now)
 
 

@@ -260,7 +260,7 @@ def test_file_saved_on_windows(encoding: str, monkeypatch: pytest.MonkeyPatch) -
     "line",
     [
         "belay_enqueue belay_testapp.echo --input -",
-        "belay_cron put a @daily belay_testapp.echo --input -",
+        "belay_cron put a @hourly belay_testapp.echo --input -",
         "belay_signal send 1 go -",
         "belay_steer 1 -",
     ],

@@ -339,7 +339,7 @@ def fire(cell, crons, *, minutes=1):
 
 
 def put(cell, expression=EVERY_MINUTE):
-    schedules.put(cell.kind, expression, cell.name, **cell.overrides)
+    schedules.put(cell.kind, expression, cell.name, timezone="UTC", **cell.overrides)
 
 
 @way("schedules.put", "schedule", **ALONE)
