@@ -154,7 +154,7 @@ def sample(belay_clock, settings) -> dict[str, int]:
     handles["cancelled"].cancel()
     handles["frozen"].freeze()
     queues.put("mail", limit=1)
-    schedules.put("daily", "@daily", jobs.echo, input={"value": 1})
+    schedules.put("daily", "@daily", jobs.echo, input={"value": 1}, timezone="UTC")
     held = Job.objects.get(state="held").pk
     return {name: handle.id for name, handle in handles.items()} | {"held": held}
 

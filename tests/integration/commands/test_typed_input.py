@@ -69,7 +69,7 @@ def test_worker_serves_an_unknown_queue_with_a_warning(started: list[Any]) -> No
     "line",
     [
         f"belay_enqueue {ECHO} --queue mial",
-        f"belay_cron put a @daily {ECHO} --queue mial",
+        f"belay_cron put a @hourly {ECHO} --queue mial",
         "belay_jobs move --state ready --to-queue mial",
         "belay_jobs list --queue mial",
         "belay_jobs cancel --queue mial --dry-run",
