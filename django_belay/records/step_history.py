@@ -51,8 +51,9 @@ class Header:
         batch: If the call was made before earlier ones had started, as in ``gather()``, the number of the first.
         arguments: The fingerprint of each argument of a ``@step`` call.
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
-        effects: What the step did to each argument that it changed or read from.
+        effects: What the step did to each argument that it changed or read from, other than ``changes``.
         instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
+        changes: The patches of the containers in the arguments, which may be encrypted. See ``argument_watch.py``.
         has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
             Releases before 1.4 don't store it.
         observed: For a record that was written after the job observed its outcome: the name of the record that
@@ -73,6 +74,7 @@ class Header:
     hashes: Mapping[str, Mapping[str, str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
     instances: Any = None
+    changes: Any = None
     has_read_key: bool | None = None
     observed: tuple[str, int] | None = None
     holds_place: bool = False
@@ -101,6 +103,8 @@ class Header:
             fields["did"] = self.effects
         if self.instances is not None:
             fields["new"] = self.instances
+        if self.changes:
+            fields["changes"] = self.changes
         if self.has_read_key is not None:
             fields["keyed"] = self.has_read_key
         if self.observed:
@@ -171,6 +175,7 @@ def read_header(step: Step) -> Header | None:
         batch=fields.get("with", 0),
         arguments=fields.get("args", fields.get("restored_args")),  # Releases up to 1.5 use both.
         instances=fields.get("new"),
+        changes=fields.get("changes"),
         has_read_key=fields.get("keyed"),
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),

@@ -26,7 +26,7 @@ def clock(db, restore_registry):
 def old_records(monkeypatch):
     """Neither record nor restore new model instances, like release 1.1."""
     monkeypatch.setattr(
-        "django_belay.engine.durable.step_calls.step_call.find_new_instances", lambda *_: None
+        "django_belay.engine.durable.step_calls.argument_watch.find_new_instances", lambda *_: None
     )
 
 

@@ -1,4 +1,4 @@
-"""A step that changes its argument is reported only if that matters: cheaply by a worker, thoroughly by a test."""
+"""A change that a replay doesn't repeat is reported only if that matters: cheaply by a worker, thoroughly by a test."""
 
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -38,12 +38,19 @@ def enrich(state: dict) -> dict:
 @dataclass
 class Draft:
     lines: list[str] = field(default_factory=list)
+    editor: object = None
 
 
 @step
 def write(draft: Draft) -> Draft:
     draft.lines.append("line")
     return draft
+
+
+@step
+def extend(drafts: list[Draft]) -> list[Draft]:
+    drafts.append(Draft())
+    return drafts
 
 
 class Importer:
@@ -77,18 +84,26 @@ def returned_state(ctx):
     do([state[key] for key in state] + draft.lines + [holder.count])
 
 
+def returned_list_of_objects(ctx):
+    drafts = []
+    for _ in range(2):
+        drafts = extend(drafts)
+        ctx.sleep("pause", 1)
+    assert len(drafts) == 2
+
+
 def rows_that_are_not_read_again(ctx):
-    rows = [{"name": "a"}, {"name": "b"}]
+    rows = [Draft(["a"]), Draft(["b"])]
     for row in rows:
-        use(row, dict.popitem)
+        use(row, assign)
         ctx.sleep("pause", 1)
     do(len(rows))
 
 
 def rows_that_only_another_branch_reads(ctx):
-    for row in [{"name": "a"}, {}]:
+    for row in [Draft(), {}]:
         if row:
-            use(row, dict.popitem)
+            use(row, assign)
         else:
             do(row)
         ctx.sleep("pause", 1)
@@ -104,12 +119,12 @@ def returned_state_that_a_handler_reads(ctx):
 
 
 def row_that_a_handler_logs(ctx):
-    row = {"id": 1, "name": "a"}
+    row = Draft()
     try:
-        use(row, dict.popitem)
+        use(row, assign)
         ctx.sleep("pause", 1)
     except ValueError:
-        print(row["id"])
+        print(row.lines)
 
 
 def field_that_is_not_read_again(ctx):
@@ -187,6 +202,7 @@ def caches_and_clients(ctx):
 
 @each(
     returned_state,
+    returned_list_of_objects,
     returned_state_that_a_handler_reads,
     rows_that_are_not_read_again,
     rows_that_only_another_branch_reads,
@@ -211,17 +227,21 @@ def counter(ctx):
     ctx.sleep("pause", 1)
 
 
-def list_for_a_later_step(ctx):
-    errors = []
-    use({"errors": errors}, lambda report: report["errors"].append(1))
+def assign(draft):
+    draft.editor = Importer()
+
+
+def field_for_a_later_step(ctx):
+    draft = Draft()
+    use({"draft": draft}, lambda report: assign(report["draft"]))
     ctx.sleep("pause", 1)
-    use(errors)
+    use(draft)
 
 
 def ignored_result(ctx):
-    write(draft := Draft())
+    extend(drafts := [])
     ctx.sleep("pause", 1)
-    use(draft)
+    use(drafts)
 
 
 def partial_save(ctx):
@@ -236,15 +256,15 @@ def partial_save(ctx):
 
 
 def first_of_several_rows(ctx):
-    rows = [{"price": 10, "stage": 1} for _ in range(3)]
+    rows = [Draft() for _ in range(3)]
     for row in rows:
-        use(row, lambda row: row.update(price=9))
+        use(row, assign)
     ctx.sleep("pause", 1)
-    rows[0]["stage"] = 2
+    rows[0].lines = ["a"]
     use(rows[0])
 
 
-FOUND_BY_A_WORKER = first_of_several_rows, counter, list_for_a_later_step, ignored_result, partial_save
+FOUND_BY_A_WORKER = first_of_several_rows, counter, field_for_a_later_step, ignored_result, partial_save
 
 
 @each(*FOUND_BY_A_WORKER)
@@ -254,20 +274,20 @@ def test_worker_freezes_a_job_that_has_lost_a_change(function):
     assert "changed its argument" in last_error(handle)
 
 
-def list_that_the_job_reads():
-    use(errors := [], lambda errors: errors.append(1))
-    return len(errors)
+def draft_that_the_job_reads():
+    use(draft := Draft(), assign)
+    return bool(draft.editor)
 
 
 def rows_that_the_job_reads():
-    rows = [{"price": 1}]
-    use(rows[:1], lambda batch: batch[0].update(price=2))
-    return sum(row["price"] for row in rows)
+    rows = [Draft()]
+    use(rows[:1], lambda batch: assign(batch[0]))
+    return any(row.editor for row in rows)
 
 
 def ignored_result_that_the_job_reads():
-    write(draft := Draft())
-    return draft.lines
+    extend(drafts := [])
+    return len(drafts)
 
 
 def field_that_the_job_reads():
@@ -276,23 +296,16 @@ def field_that_the_job_reads():
     return group.name
 
 
-def list_that_both_extend():
-    messages = []
-    for question in "ab":
-        messages.append(question)
-        use(messages, lambda messages: messages.append("answer"))
-
-
 def list_on_self():
     Importer().reject()
 
 
 def row_that_the_next_pass_reads():
-    row, months = {"price": 10}, [1, 0]
+    row, months = Draft(), [1, 0]
     while months:
-        do(row["price"])
+        do(bool(row.editor))
         if months.pop() == 0:
-            use(row, lambda row: row.update(price=9))
+            use(row, assign)
 
 
 def object_with_other_data():
@@ -301,11 +314,10 @@ def object_with_other_data():
 
 @each(
     *FOUND_BY_A_WORKER,
-    list_that_the_job_reads,
+    draft_that_the_job_reads,
     rows_that_the_job_reads,
     ignored_result_that_the_job_reads,
     field_that_the_job_reads,
-    list_that_both_extend,
     list_on_self,
     row_that_the_next_pass_reads,
     object_with_other_data,

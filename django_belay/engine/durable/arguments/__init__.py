@@ -4,8 +4,8 @@ A replay skips a finished step, and so also its changes to its arguments, such a
 
 - ``fingerprints`` and ``object_hashes`` identify the arguments, so that a call gets only its own record.
 - ``argument_changes``, ``streams`` and ``hidden_state`` find what a step changed.
-- ``restoration`` repeats the changes to new model instances.
+- ``container_changes`` repeats the changes to lists and other containers, and ``restoration`` those to new model instances.
 - ``given_values`` tells the job's own values from newer data, and ``field_records`` stores what both need.
 
-``new_instances`` and ``argument_checks`` in ``step_calls`` apply these to a call.
+``ArgumentWatch`` in ``step_calls`` applies these to a call.
 """

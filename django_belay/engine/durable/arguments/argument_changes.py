@@ -10,9 +10,10 @@ An ``Argument`` is created before the step's function runs, and serves two purpo
 - After the function has run, ``find_effects()`` reports what it changed. That is stored too. A replay skips the function,
   so it uses ``find_lost_change()`` to tell which change the argument now lacks.
 
-For example, ``add_item(cart)`` appends to ``cart["items"]``. The argument's ``containers`` are the dictionary and the
-list, so the stored effects are ``{"container": 1}``. In a replay, ``find_lost_change()`` returns that list, and
-``argument_checks.py`` reports it if a later step is about to run with it.
+For example, ``discount(order)`` sets ``order.total`` without saving it. The instance is the argument's first ``watched``
+object, so the stored effects are ``{"set": [0, ["total"], ...]}``. In a replay, ``find_lost_change()`` returns the
+instance, and ``argument_checks.py`` reports it if a later step is about to run with it. Most changes to ``containers``
+are not effects, because ``container_changes.py`` repeats them.
 
 An argument has no ``hashes`` if an earlier step may have changed one of the objects that they describe. A run that
 replays that step has the unchanged object, so comparing them would report a correct job. ``_changed_by_steps`` and
@@ -164,12 +165,12 @@ class Argument:
             or self.compute_hashes() != self._hashes_before
         )
 
-    def find_effects(self, result: object) -> dict[str, Any]:
+    def find_effects(self, result: object, repeated: Collection[int]) -> dict[str, Any]:
         """Return what the step has done to the argument, and stop comparing the objects that it has changed.
 
         The result is stored. Each of its keys is present only if it applies:
 
-        - ``container``: the index of the first of ``containers`` that has changed.
+        - ``container``: the index of the first of ``containers`` that has changed, unless its ID is in ``repeated``.
         - ``set``: the index of the first of ``watched`` that has new data, those attributes, and a hash of their
           former values.
         - ``returned``: the step has made one of those changes and returned the argument.
@@ -178,7 +179,7 @@ class Argument:
         """
         self._stop_comparing_changed()
         effects: dict[str, Any] = {}
-        index = self._find_changed_container()
+        index = self._find_changed_container(repeated)
         if index is not None:
             effects["container"] = index
         for index, (item, before) in enumerate(self.watched):
@@ -206,9 +207,9 @@ class Argument:
                 if type(item).__weakrefoffset__:  # It supports weak references.
                     _changed_by_steps[id(item)] = item
 
-    def _find_changed_container(self) -> int | None:
+    def _find_changed_container(self, omitted: Collection[int] = ()) -> int | None:
         for index, (container, before) in enumerate(self.containers):
-            if _differs(before, self.read_items(container) or {}):
+            if id(container) not in omitted and _differs(before, self.read_items(container) or {}):
                 return index
         return None
 

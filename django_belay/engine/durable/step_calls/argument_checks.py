@@ -1,8 +1,8 @@
 """Compare a step's arguments with its record, and report what a replay leaves undone in them.
 
 A replay returns a step's result without calling its function, so the arguments miss whatever the function did to
-them. That is harmless if the job has no further use for them, as in ``state = enrich(state)``. Data, files and
-iterators are therefore only noted during the replay, and reported when a step is about to run with them.
+them. This module has the changes that ``ArgumentWatch`` doesn't repeat. They are harmless if the job has no further use
+for the argument, so most are only noted during the replay, and reported when a step is about to run with it.
 """
 
 from __future__ import annotations

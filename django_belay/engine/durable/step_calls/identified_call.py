@@ -9,15 +9,14 @@ from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.json_value import JsonError
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.caller.step_definition import StepDefinition
-from django_belay.engine.durable.arguments.argument_changes import Argument
 from django_belay.engine.durable.arguments.failed_arguments import Invocation
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.limits.throttling import Throttle
 from django_belay.engine.durable.step_calls import step_retries
+from django_belay.engine.durable.step_calls.argument_watch import ArgumentWatch
 from django_belay.engine.durable.step_calls.call_key import CallKey
-from django_belay.engine.durable.step_calls.new_instances import NewInstances
 from django_belay.exceptions import StepMismatch
 from django_belay.records.final_work import advise_fork
 from django_belay.records.step_history import Header
@@ -33,8 +32,7 @@ class IdentifiedCall:
         outer: The sequence that made the call.
         header: The header of the records inside the call. Its attempts add what they have done so far.
         values: All arguments, by parameter.
-        objects: The arguments that a fingerprint does not describe fully, by parameter.
-        instances: The new model instances among the arguments.
+        watch: What follows the arguments, unless they are all scalars.
         next_attempt: The number of the step's first attempt that had no record when the call was made.
         throttle: The rate limit that applies to the call.
     """
@@ -48,8 +46,7 @@ class IdentifiedCall:
     key: CallKey
     invocation: Invocation
     values: dict[str, Any]
-    objects: dict[str, Argument]
-    instances: NewInstances | None
+    watch: ArgumentWatch | None
     next_attempt: int = 1
     throttle: Throttle | None = None
 
@@ -65,6 +62,7 @@ class IdentifiedCall:
             header.hashes,
             header.effects,
             header.instances,
+            header.changes,
             header.has_read_key,
         )
 

@@ -22,17 +22,15 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence, RunningStep
-from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.calls import keys, path_checks
 from django_belay.engine.durable.calls.refusals import Refused, check_refused
 from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.history.stored_exceptions import encode_exception
 from django_belay.engine.durable.limits.throttling import Throttled
-from django_belay.engine.durable.step_calls import argument_checks, step_retries
+from django_belay.engine.durable.step_calls import argument_watch, step_retries
 from django_belay.engine.durable.step_calls.admission import admit, admit_async
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
-from django_belay.engine.durable.step_calls.new_instances import LOST
 from django_belay.engine.durable.suspension import in_branch
 from django_belay.engine.durable.waits.step_waits import StepWait
 from django_belay.engine.durable.waits.timers import LimitTimer, Timer
@@ -47,7 +45,7 @@ from django_belay.engine.endings.outcomes import (
 from django_belay.engine.limits.debits import charge_retry
 from django_belay.engine.options import Backoff
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepTooLarge
+from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze
 from django_belay.records.compensations import is_work
 from django_belay.records.reserved import FAILED, RETRY
 from django_belay.records.step_history import Header
@@ -111,8 +109,8 @@ class LiveCall:
         try:
             with call.job_run.in_step(sequence, call.invocation):
                 admit(call.job_run, call.definition.function)
-                if call.objects:
-                    argument_checks.check_before_running(call.job_run, call.name, call.objects)
+                if call.watch:
+                    call.watch.check_unaffected()
                 if call.throttle:
                     call.throttle.wait()
                 if call.definition.undo:
@@ -139,7 +137,8 @@ class LiveCall:
             value = function()
         finally:
             key.is_in_function = False
-            self._note_effects(value)
+            if self._call.watch:
+                self._call.watch.after_attempt(self._call.header, value)
         self._note_return(started_at)
         sequence.unawaited.check()
         return value
@@ -182,8 +181,8 @@ class LiveCall:
         try:
             with call.job_run.in_step(sequence, call.invocation):
                 await admit_async(call.job_run, call.definition.function)
-                if call.objects:
-                    argument_checks.check_before_running(call.job_run, call.name, call.objects)
+                if call.watch:
+                    call.watch.check_unaffected()
                 if call.throttle:
                     await call.throttle.wait_async()
                 if call.definition.undo:
@@ -214,7 +213,8 @@ class LiveCall:
             value = await function()
         finally:
             key.is_in_function = False
-            self._note_effects(value)
+            if self._call.watch:
+                self._call.watch.after_attempt(self._call.header, value)
         self._note_return(started_at)
         sequence.unawaited.check()
         return value
@@ -242,8 +242,8 @@ class LiveCall:
                 self._retry_in_new_run("its queue's rate limit has no room", services.clock.now())
         self._owes_queue_units = False
         self._attempt_started_s = self._run.elapsed_s
-        if call.instances:
-            call.header.instances = call.instances.start()
+        if call.watch:
+            call.watch.before_attempt(call.header)
 
     def _has_started_before(self) -> bool:
         call = self._call
@@ -266,14 +266,6 @@ class LiveCall:
         )
         if record.digest:
             key.store()  # Unless the declaration has it.
-
-    def _note_effects(self, result: object) -> None:
-        call = self._call
-        if call.instances:
-            call.header.instances = call.instances.finish()
-        if call.objects:
-            effects = {key: argument.find_effects(result) for key, argument in call.objects.items()}
-            call.header.effects = {key: found for key, found in effects.items() if found}
 
     def _note_return(self, started_at: datetime) -> None:
         call = self._call
@@ -300,17 +292,13 @@ class LiveCall:
             ) from None
 
     def _describe_result(self, value: Any) -> Header:
-        """Return a result's header, without the fields of instances if they would make the record too large."""
         call = self._call
         header = call.derive_outer_header()
         header.duration_ms = self._duration_ms
         if header.has_read_key is None and call.key.was_stored_in_advance:
             header.has_read_key = False
-        if header.instances:
-            try:
-                envelope.encode(header.wrap(value), limit=self._services.options.max_step_bytes)
-            except (StepTooLarge, envelope.EnvelopeError):
-                header.instances = LOST
+        if call.watch:
+            call.watch.make_room(header, value)
         return header
 
     def _note_refusal(self) -> None:
@@ -428,13 +416,8 @@ class LiveCall:
         own_retries = f"{RETRY}{call.name}:"
         if not all(name.startswith(own_retries) for name in self._steps.history.nested_in(call.name)):
             return "the step has made durable calls"
-        for parameter, argument in call.objects.items():
-            if argument.has_changed():
-                return f"the step has changed {parameter!r}"
         ignored = [call.values.get(parameter) for parameter in call.definition.ignored]
-        if has_hidden_state(call.definition.function, call.objects.values(), ignored):
-            return "the step can reach a file, a model instance or other data that it may have changed"
-        return None
+        return argument_watch.find_reason_for_new_run(call.definition.function, call.watch, ignored)
 
     def _back_off(self, backoff: _BackOff | Throttled) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""

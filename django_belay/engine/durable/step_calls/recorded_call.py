@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Step
-from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
-from django_belay.engine.durable.arguments.legacy import lost_keys
-from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception
-from django_belay.engine.durable.step_calls import argument_checks
+from django_belay.engine.durable.step_calls.argument_watch import compare_arguments
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
 from django_belay.records.reserved import FAILED, STARTED
-from django_belay.records.step_history import CallName, Header, read_header, read_value
-
-_COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
+from django_belay.records.step_history import CallName, read_header, read_value
 
 
 def is_recorded(call: IdentifiedCall) -> bool:
@@ -43,7 +39,7 @@ def _find_repeat(call: IdentifiedCall) -> Step | None:
         path, step, number = CallName.parse(other.call)
         if (path, step) != (name.path, name.step) or other.arguments != call.header.arguments:
             continue
-        if not argument_checks.is_same_work(call.objects, other):
+        if call.watch and not call.watch.is_same_work(other):
             continue
         if number > name.number and other.call in steps.history.steps:
             return steps.history.steps[other.call]
@@ -74,44 +70,8 @@ class RecordedCall:
                 f"an earlier run called {recorded.call!r} at this point",
                 "That run may have taken another branch, such as an exception handler. ",
             )
-        if self._has_only_default_attempts():
-            return
-        before = recorded.arguments or {}
-        ignored = call.definition.ignored | self._align_instances(recorded)
-        now = call.header.arguments or {}
-        differences = argument_checks.list_differences(call.objects, recorded)
-        differences = [(parameter, name) for parameter, name in differences if parameter not in ignored]
-        mismatched = [
-            parameter
-            for parameter, hash_name in differences
-            if argument_checks.is_mismatch(call.job_run, call.objects[parameter], hash_name, call.name)
-        ]
-        for parameter in sorted({*before, *now} - ignored):
-            if before.get(parameter) != now.get(parameter) or parameter in mismatched:
-                argument = call.objects.get(parameter)
-                lost_key = argument and lost_keys.find_problem(argument)
-                advice = f"{lost_key} {lost_keys.CURE}" if lost_key else _COMPUTE_IN_STEP
-                call.raise_mismatch(
-                    f"an earlier run passed a different value for {parameter!r}", f"{advice} "
-                )
-        for parameter, _ in differences:
-            problem = f"Step {call.name!r} got different data in {parameter!r} than in an earlier run."
-            self._calls.diverge(problem, f"{_COMPUTE_IN_STEP} {path_checks.GUARD_CHANGE}")
-
-    def _align_instances(self, recorded: Header) -> set[str]:
-        """Make new instances comparable with the record. Return the parameters for which that is impossible."""
-        call = self._call
-        if call.instances is None:
-            return set()
-        holders = {key: one for key, one in call.objects.items() if one.instances}
-        if recorded.instances is None:  # An earlier release made the call, without restoring anything.
-            return set(holders) if call.instances.has_restored else set()
-        needs_keys = recorded.arguments != call.header.arguments or recorded.call in self._steps.history.steps
-        if needs_keys and call.instances.restore_generated_keys(recorded):
-            fingerprints = {key: fingerprint_argument(key, one.value) for key, one in holders.items()}
-            call.header.arguments = {**(call.header.arguments or {}), **fingerprints}
-            call.header.hashes = {key: one.hashes for key, one in call.objects.items() if one.hashes}
-        return set()
+        if not self._has_only_default_attempts():
+            compare_arguments(call.header, recorded, call.watch, call.definition.ignored, call.raise_mismatch)
 
     def _has_only_default_attempts(self) -> bool:
         """Return whether the call would have no record without ``STEP_DEFAULTS``, so that its arguments may change."""
@@ -121,11 +81,26 @@ class RecordedCall:
             self._steps.history.steps.keys().isdisjoint(records) and call.create_policy().has_default_attempts
         )
 
-    def replay(self) -> Any:
-        self._restore_instances()
+    def run(self) -> Any:
+        """Return or raise the recorded outcome."""
+        try:
+            return self._call.job_run.run_step(self._call.name, self._replay)
+        finally:
+            self._repeat_changes()
+
+    async def run_async(self, extra_wait_s: float) -> Any:
+        coordinator = self._call.job_run.coordinator
+        try:
+            return await coordinator.run_step(self._call.name, partial(self._replay_async, extra_wait_s))
+        finally:
+            self._repeat_changes()
+
+    def _replay(self) -> Any:
+        if self._call.watch:
+            self._call.watch.restore(read_header(self._find_outcome()))
         return self._replay_result()
 
-    async def replay_async(self, extra_wait_s: float) -> Any:
+    async def _replay_async(self, extra_wait_s: float) -> Any:
         """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
         call = self._call
         failure = self._steps.find(FAILED + call.name)
@@ -134,10 +109,10 @@ class RecordedCall:
             self._skip_failed()
             await asyncio.sleep(cancelled_after_s + extra_wait_s)
         if self._steps.is_uncharged(call.name):
-            return await call.job_run.coordinator.call(self.replay)
-        if call.instances:
-            self._restore_instances()
-            await call.instances.finish_restoring()
+            return await call.job_run.coordinator.call(self._replay)
+        if call.watch:
+            call.watch.restore(read_header(self._find_outcome()))
+            await call.watch.finish_restoring()
         value = self._replay_result()
         self._calls.simulate_crash()
         return value
@@ -147,18 +122,21 @@ class RecordedCall:
         self._steps.history.used.add(call.name)
         self._steps.skip(call.name)
 
-    def _restore_instances(self) -> None:
+    def _find_outcome(self) -> Step:
+        call, steps = self._call, self._steps.history.steps
+        record = steps.get(FAILED + call.name) or steps.get(call.name) or _find_repeat(call)
+        assert record is not None
+        return record
+
+    def _repeat_changes(self) -> None:
         call = self._call
-        if call.instances:
-            steps = self._steps.history.steps
-            record = steps.get(FAILED + call.name) or steps.get(call.name) or _find_repeat(call)
-            call.instances.restore(read_header(record) if record else None)
+        if call.watch and not isinstance(self._calls.stop, Exception):  # It would hide a mismatch.
+            record = self._find_outcome()
+            if recorded := read_header(record):
+                call.watch.replay(call.header, recorded, is_loaded=self._steps.history.is_loaded(record.name))
 
     def _replay_result(self) -> Any:
         call = self._call
-        header = self._steps.history.calls.get(call.header.position)
-        if header and header.effects:
-            argument_checks.replay_effects(call.job_run, call.definition.function, call.objects, header)
         # A failure takes precedence over a value that was recorded too late for the job to see it.
         failure = self._steps.find(FAILED + call.name)
         if failure:

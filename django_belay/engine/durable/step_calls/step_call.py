@@ -15,7 +15,6 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -31,10 +30,10 @@ from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.limits.throttling import Throttle
+from django_belay.engine.durable.step_calls.argument_watch import watch_arguments
 from django_belay.engine.durable.step_calls.call_key import CallKey
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
 from django_belay.engine.durable.step_calls.live_call import LiveCall
-from django_belay.engine.durable.step_calls.new_instances import find_new_instances, select_instances
 from django_belay.engine.durable.step_calls.recorded_call import RecordedCall, is_recorded
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.records.reserved import RETRY, STARTED
@@ -57,7 +56,8 @@ def identify(
     """Name a call, and check it against the step history. For an async function, this is before it is awaited.
 
     Args:
-        arguments: The fingerprint of each argument, by parameter. ``IdentifiedCall`` describes the others.
+        arguments: The fingerprint of each argument, by parameter.
+        objects: The arguments that a fingerprint does not describe fully. ``IdentifiedCall`` describes the others.
     """
     calls = job_run.calls
     _ = definition.codec  # This rejects an invalid annotation before any work is done.
@@ -73,16 +73,14 @@ def identify(
         batch, outer.batch = outer.batch, outer.batch or number
         occurrence = outer.count((definition.name, frozenset(arguments.items())))
     name = join_path(outer.path, f"{definition.name}#{number}")
-    holders = objects
-    if definition.ignored:
-        holders = objects | select_instances(job_run, map(values.get, sorted(definition.ignored)))
-    instances = find_new_instances(job_run, name, holders) if holders else None
-    hashes = {key: one.hashes for key, one in objects.items() if one.hashes} if objects else {}
+    watch = None
+    if objects or definition.ignored:
+        ignored = map(values.get, sorted(definition.ignored))
+        watch = watch_arguments(job_run, name, definition.function, objects, ignored)
+    hashes = watch.hashes if watch else None
     header = Header((*outer.parents, name), name, f"{outer.path}#{number}", batch, arguments, hashes)
     key = CallKey(job_run, calls, definition, outer, header, occurrence)
-    call = IdentifiedCall(
-        job_run, calls, definition, name, outer, header, key, invocation, values, objects, instances
-    )
+    call = IdentifiedCall(job_run, calls, definition, name, outer, header, key, invocation, values, watch)
     _announce(call, history, limit)
     if history.has_positions:
         RecordedCall(call).reach()
@@ -126,7 +124,7 @@ def run(call: IdentifiedCall, function: Callable[[], Any]) -> Any:
     # Naming the call may have ended a replay, during which no markers are written, so begin it again.
     with calls.durable(has_begun=not has_earlier_runs):
         if is_recorded(call):
-            return call.job_run.run_step(call.name, RecordedCall(call).replay)
+            return RecordedCall(call).run()
         for delay_s in _delays_for_tasks(call) if has_earlier_runs else ():
             time.sleep(delay_s)
         return LiveCall(call).run(function)
@@ -155,7 +153,7 @@ async def run_async(
         async with coordinator.in_order():
             await coordinator.call(calls.deferred.record_caught)
     if is_recorded(call):
-        return await coordinator.run_step(call.name, partial(RecordedCall(call).replay_async, TASK_DELAY_S))
+        return await RecordedCall(call).run_async(TASK_DELAY_S)
     for delay_s in _delays_for_tasks(call) if has_earlier_runs else ():
         await asyncio.sleep(delay_s)
     return await LiveCall(call).run_async(function)

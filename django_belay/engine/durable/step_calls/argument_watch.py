@@ -1,0 +1,218 @@
+"""Everything that a step does to its arguments, behind one object. A call with only scalar arguments has none.
+
+A replay skips the step's function, so the watch records three things in the call's header:
+
+- ``changes``: the patches of lists, dictionaries, sets and dataclasses, which a replay applies. If one of the first
+  three can't be patched, it is the parameter's name instead, and a replay is a divergence.
+- ``instances``: the fields of new model instances, which a replay restores.
+- ``effects``: any other change, which ``argument_checks`` reports if it matters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NoReturn
+
+from django_belay.contract import envelope
+from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
+from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
+from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
+from django_belay.engine.durable.arguments.legacy import lost_keys
+from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.step_calls import argument_checks
+from django_belay.engine.durable.step_calls.new_instances import LOST, find_new_instances, select_instances
+from django_belay.exceptions import InvalidInput, StepTooLarge
+from django_belay.records.step_history import Header
+
+_COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
+#: Raises ``StepMismatch``, given the problem and the advice.
+RaiseMismatch = Callable[[str, str], NoReturn]
+
+
+def watch_arguments(
+    job_run: DurableRun,
+    step: str,
+    function: Callable[..., Any],
+    objects: dict[str, Argument],
+    unchecked: Iterable[object],
+) -> ArgumentWatch | None:
+    """Return the watch of a call, if it needs one. Of the ``unchecked`` values, only new instances are followed."""
+    holders = objects | select_instances(job_run, unchecked)
+    return ArgumentWatch(job_run, step, function, objects, holders) if holders else None
+
+
+def compare_arguments(
+    header: Header,
+    recorded: Header,
+    watch: ArgumentWatch | None,
+    ignored: Collection[str],
+    raise_mismatch: RaiseMismatch,
+) -> None:
+    """Stop the job if a call has other arguments than its record."""
+    if watch:
+        watch.compare(header, recorded, ignored, raise_mismatch)
+    elif changed := _list_changed(header, recorded, ignored):
+        raise_mismatch(_describe_difference(changed[0]), f"{_COMPUTE_IN_STEP} ")
+
+
+def find_reason_for_new_run(
+    function: Callable[..., Any], watch: ArgumentWatch | None, ignored: Iterable[object]
+) -> str | None:
+    """Return why another attempt might not get the arguments that the failed one got."""
+    objects = watch.objects if watch else {}
+    for parameter, argument in objects.items():
+        if argument.has_changed():
+            return f"the step has changed {parameter!r}"
+    if has_hidden_state(function, objects.values(), ignored):
+        return "the step can reach a file, a model instance or other data that it may have changed"
+    return None
+
+
+def _list_changed(header: Header, recorded: Header, ignored: Collection[str]) -> list[str]:
+    before, now = recorded.arguments or {}, header.arguments or {}
+    return sorted(key for key in {*before, *now} if key not in ignored and before.get(key) != now.get(key))
+
+
+def _describe_difference(parameter: str) -> str:
+    return f"an earlier run passed a different value for {parameter!r}"
+
+
+class ArgumentWatch:
+    """The arguments of one call that its function can change, or that a fingerprint doesn't describe fully."""
+
+    def __init__(
+        self,
+        job_run: DurableRun,
+        step: str,
+        function: Callable[..., Any],
+        objects: dict[str, Argument],
+        holders: Mapping[str, Argument],
+    ) -> None:
+        self._job_run, self._step, self._function, self.objects = job_run, step, function, objects
+        self._instances = find_new_instances(job_run, step, holders)
+        self._returned: Argument | None = None
+
+    @property
+    def hashes(self) -> dict[str, dict[str, str]]:
+        return {key: one.hashes for key, one in self.objects.items() if one.hashes}
+
+    def before_attempt(self, header: Header) -> None:
+        """Note the fields of new instances, which the records inside the call have too."""
+        if self._instances:
+            header.instances = self._instances.start()
+
+    def check_unaffected(self) -> None:
+        """Stop a step that is about to run with an argument that lacks what a replayed step did to it."""
+        argument_checks.check_before_running(self._job_run, self._step, self.objects)
+
+    def after_attempt(self, header: Header, result: object) -> None:
+        """Add to the header what the function has done, whether it has returned or raised."""
+        if self._instances:
+            header.instances = self._instances.finish()
+        self._returned = next((one for one in self.objects.values() if one.value is result), None)
+        self._note_changes(header, self._job_run.services.options.max_step_bytes // 2)
+
+    def _note_changes(self, header: Header, max_bytes: int) -> None:
+        recorder = Recorder(self.objects, max_bytes)
+        result = self._returned and self._returned.value
+        effects = {key: one.find_effects(result, recorder.covered) for key, one in self.objects.items()}
+        header.effects = {key: found for key, found in effects.items() if found}
+        header.changes = recorder.patches or None
+        if header.changes and is_encrypted(self._job_run.job.input):
+            keys = self._job_run.services.options.encryption_keys
+            header.changes = encrypt(envelope.encode(header.changes), keys)
+        for parameter, container in recorder.lost:
+            # The result of `state = enrich(state)` takes the argument's place.
+            if isinstance(container, list | dict | set) and self.objects[parameter] is not self._returned:
+                header.changes = parameter
+
+    def make_room(self, header: Header, value: Any) -> None:
+        """Omit the changes, and then the fields of instances, if they would make a result's record too large."""
+        if header.changes and not self._fits(header, value):
+            self._note_changes(header, 0)
+        if header.instances and not self._fits(header, value):
+            header.instances = LOST
+
+    def _fits(self, header: Header, value: Any) -> bool:
+        try:
+            envelope.encode(header.wrap(value), limit=self._job_run.services.options.max_step_bytes)
+        except (StepTooLarge, envelope.EnvelopeError):
+            return False
+        return True
+
+    def compare(
+        self, header: Header, recorded: Header, ignored: Collection[str], raise_mismatch: RaiseMismatch
+    ) -> None:
+        ignored = {*ignored, *self._align_instances(header, recorded)}
+        differences = [
+            one for one in argument_checks.list_differences(self.objects, recorded) if one[0] not in ignored
+        ]
+        mismatched = [
+            parameter
+            for parameter, hash_name in differences
+            if argument_checks.is_mismatch(self._job_run, self.objects[parameter], hash_name, self._step)
+        ]
+        for parameter in sorted({*_list_changed(header, recorded, ignored), *mismatched}):
+            argument = self.objects.get(parameter)
+            lost_key = argument and lost_keys.find_problem(argument)
+            advice = f"{lost_key} {lost_keys.CURE}" if lost_key else _COMPUTE_IN_STEP
+            raise_mismatch(_describe_difference(parameter), f"{advice} ")
+        for parameter, _ in differences:
+            problem = f"Step {self._step!r} got different data in {parameter!r} than in an earlier run."
+            self._job_run.calls.diverge(problem, f"{_COMPUTE_IN_STEP} {path_checks.GUARD_CHANGE}")
+
+    def _align_instances(self, header: Header, recorded: Header) -> set[str]:
+        """Make new instances comparable with the record. Return the parameters for which that is impossible."""
+        if self._instances is None:
+            return set()
+        holders = {key: one for key, one in self.objects.items() if one.instances}
+        if recorded.instances is None:  # An earlier release made the call, without restoring anything.
+            return set(holders) if self._instances.has_restored else set()
+        needs_keys = (
+            recorded.arguments != header.arguments or recorded.call in self._job_run.steps.history.steps
+        )
+        if needs_keys and self._instances.restore_generated_keys(recorded):
+            fingerprints = {key: fingerprint_argument(key, one.value) for key, one in holders.items()}
+            header.arguments, header.hashes = {**(header.arguments or {}), **fingerprints}, self.hashes
+        return set()
+
+    def is_same_work(self, recorded: Header) -> bool:
+        return argument_checks.is_same_work(self.objects, recorded)
+
+    def restore(self, recorded: Header | None) -> None:
+        """Restore the fields of new instances. In an event loop, ``finish_restoring()`` must follow."""
+        if self._instances:
+            self._instances.restore(recorded)
+
+    async def finish_restoring(self) -> None:
+        if self._instances:
+            await self._instances.finish_restoring()
+
+    def replay(self, header: Header, recorded: Header, *, is_loaded: bool) -> None:
+        """Repeat or report the recorded call's other changes, at the moment when the job gets its outcome.
+
+        Other tasks may use the same containers, and get their outcomes in the recorded order.
+        """
+        # If this run has made the record, and is repeating the step around it, the arguments may have the change.
+        if recorded.changes and (is_loaded or header.arguments == recorded.arguments):
+            parameter = self._apply(recorded.changes)
+            if parameter in self.objects:
+                self._job_run.calls.diverge(
+                    f"Step {self._step!r} changed its argument {parameter!r} in a way that a replay can't repeat.",
+                    "Return the result instead or, if the argument is only a cache, list it in ignore_args.",
+                )
+        if recorded.effects:
+            argument_checks.replay_effects(self._job_run, self._function, self.objects, recorded)
+
+    def _apply(self, changes: Any) -> str | None:
+        """Apply a header's changes, or return the parameter that lacks one."""
+        if isinstance(changes, str):
+            return changes
+        try:
+            patches = decrypt_if_needed(changes, self._job_run.services.options.encryption_keys)
+        except InvalidInput:  # The key has been retired.
+            return min(self.objects, default=None)
+        return Patcher(self.objects).apply(patches)
