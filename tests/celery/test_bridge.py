@@ -868,6 +868,39 @@ def test_job_that_sends_a_task_again_when_it_resumes_gets_a_warning(project):
     assert "It sent the task 'shop.tasks.add' in code that runs again" in shown
 
 
+def test_task_that_returns_early_is_not_reported_until_that_is_accepted(project):
+    tasks = """
+        from django_belay import step
+
+        @step
+        def charge():
+            note("charge")
+
+        @app.task
+        def check():
+            return "checked"
+
+        @app.task(bind=True)
+        def order(self):
+            check(), check.apply()
+            if self.request.retries == 2:
+                return
+            charge()
+            raise self.retry(countdown=0)
+
+        @app.task
+        def on_success(result):
+            note("callback")
+    """
+    create(project, tasks)
+    call(project, "order.apply_async(task_id='a', link=on_success.s())")
+    project.work()
+    assert (summary(project)[0][1], project.notes()) == ("paused", ["charge"])
+    call(project, "from django_belay import client; client.list_jobs()[0].accept_divergence()")
+    project.work()
+    assert (summary(project)[0][1], project.notes()) == ("succeeded", ["charge", "callback"])
+
+
 @both_storages
 def test_mismatch_freezes_a_task_and_an_isolated_job_without_reporting_a_failure(project):
     tasks = """

@@ -17,6 +17,7 @@ from django_belay import conf
 from django_belay._api.outcome_signals import task_listeners
 from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.outcome import DIFFERENCE
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation, stores_errors
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
@@ -135,7 +136,9 @@ class TaskRunner:
         if (last == "started" or is_expired) and find_revocation(message.task_id) is not None:
             self._cancel(request, "revoked")
         if last == "started":
-            if (lost := self._find_lost_error(self._find_error_entry(last_event))) is not None:
+            if DIFFERENCE in (entry := self._find_error_entry(last_event)):
+                return  # The job froze after Celery had finished with the task.
+            if (lost := self._find_lost_error(entry)) is not None:
                 has_results = not isinstance(task.backend, DisabledBackend)
                 if has_results and task.backend.get_state(message.task_id) == states.SUCCESS:
                     return  # Only the ack was lost.
