@@ -78,9 +78,12 @@ async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: J
         return results[-1]
 
     value = await sync_to_async(call_for_future)(handler, context, wait_for_next)
-    if results and inspect.isawaitable(value):
+    if not (results and inspect.isawaitable(value)):
+        return value
+    try:
+        return await value
+    except TypeError:  # As when it awaits the job's result.
         return _keep_result(handler, context, value, results[-1])
-    return value
 
 
 def _keep_result(handler: Middleware, context: JobContext, awaitable: Awaitable[Any], result: Any) -> Any:

@@ -116,6 +116,14 @@ def test_job_keeps_its_result_if_middleware_takes_it_for_an_awaitable(run, caplo
     assert f"{__name__}.{handler.__name__} returned an awaitable" in record.getMessage()
 
 
+def test_awaitable_that_synchronous_middleware_returns_for_an_async_job_is_awaited(run):
+    async def audit(result):
+        return f"{result}, audited"
+
+    job, runs = run("async", lambda context, call_next: audit(call_next(context)))
+    assert (envelope.decode(job.result), runs) == ("done, audited", 1)
+
+
 @pytest.mark.parametrize("kind", ["sync", "chunk"])
 @pytest.mark.parametrize("handler", [awaiting, nested])
 def test_synchronous_job_is_retried_if_middleware_would_only_call_it_when_awaited(run, kind, handler):
