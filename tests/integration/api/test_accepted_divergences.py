@@ -153,6 +153,32 @@ def test_step_mismatch_is_not_lifted():
     assert (handle.refresh().state, done) == ("paused", ["same", "shipped"])
 
 
+def moves_an_enqueue(ctx, is_new):
+    if not is_new:
+        later.enqueue("once")
+    do("packed")
+    if is_new:
+        later.enqueue("once")
+    do("shipped")
+    ctx.wait_signal("go")
+
+
+def enqueues_a_former_child(ctx, is_new):
+    later.enqueue("once") if is_new else ctx.call(later, "once")
+    ctx.wait_signal("go")
+
+
+@pytest.mark.parametrize("main", [moves_an_enqueue, enqueues_a_former_child])
+def test_call_that_may_stand_for_a_finished_one_is_refused(main):
+    handle = deploy(lambda ctx: main(ctx, False)).enqueue()
+    drain()
+    deploy(lambda ctx: main(ctx, True))
+    handle.signal("go")
+    run_until_frozen(handle)
+    assert handle.accept_divergence().reason == "continuing may repeat a finished call"
+    assert done.count("once") == 1
+
+
 @step(undo=do)
 def charge(what):
     done.append("charged")

@@ -170,11 +170,6 @@ def diverge(function):
         (skipped_spawn, ["returned without reaching 'all'"], ["child"]),
         (changed_spawn, ["other inputs to spawn 'all'"], [0]),
         (
-            other_child,
-            ["a call of programs.other", "to wait without reaching", "returned without reaching"],
-            ["child", "other"],
-        ),
-        (
             added_enqueue,
             ["enqueue of programs.later that its earlier runs did not make"],
             ["paid", "new", "old"],
@@ -208,6 +203,7 @@ def test_divergence_freezes_the_job_until_it_is_accepted(function, texts, work):
             changed_enqueue_before_a_failure,
             "enqueue of programs.later where an earlier run made a different call",
         ),
+        (other_child, "a call of programs.other where an earlier run made a different call"),
         (changed_signal, "signal() for 'count' where an earlier run made a different call"),
         (wait_in_a_transaction, "rolls back the finished step 'create#1'"),
     ],

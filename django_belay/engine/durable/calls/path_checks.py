@@ -52,10 +52,12 @@ def check_new_call(calls: Calls, call: str, skipped_at: int | None = None) -> No
     if is_concurrent(calls):
         return
     parents = calls.sequence.parents
-    later = calls.steps.earlier_calls.find_unreached(parents[-1] if parents else None)
+    index, inside = calls.steps.earlier_calls, parents[-1] if parents else None
+    later = index.find_unreached(inside)
     if later is None:
         return
-    if skipped_at is not None and skipped_at < calls.history.get_position(later):
+    is_child = any(child.name == later for child in index.ahead(Kind.CHILD, inside=inside))
+    if is_child or (skipped_at is not None and skipped_at < calls.history.get_position(later)):
         report_replaced(calls, call)
     else:
         calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)

@@ -92,6 +92,8 @@ class SideEffects:
         # and the new call that the run made at the same place.
         self._unmatched: dict[int, tuple[str, set[str]]] = {}
         self._replaced: dict[int, tuple[str, set[str]]] = {}
+        # The indexes of the records whose calls this run has passed over. A new call may be one that has moved.
+        self._passed: list[int] = []
         self.replies: dict[str, bool] = {}
         self.held: dict[str, Held] = {}
 
@@ -177,9 +179,11 @@ class SideEffects:
             self._unmatched.pop(index, None)
             if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):
                 self._replaced[index] = description, sends
+            elif sends:
+                self._passed.append(index)
         if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
-            skipped = [self._names[index] for index, (_, sends) in list(self._replaced.items()) if sends]
-            positions = map(calls.history.get_position, skipped)
+            skipped = [index for index, (_, sends) in list(self._replaced.items()) if sends] + self._passed
+            positions = (calls.history.get_position(self._names[index]) for index in skipped)
             path_checks.check_new_call(calls, description, min(positions, default=None))
 
     def begin(
