@@ -21,12 +21,13 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
+from django_belay.engine.enqueueing.rows import add_order
 from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.inputs.containers import copy_value
 from django_belay.jobs import JobFunction
 from django_belay.records.batch import BATCH_ID, COMPLETION_NAMES
-from django_belay.registry import JobOptions
+from django_belay.registry import JobOptions, registry
 from django_belay.storage.base import Controlled
 from django_belay.workflows._calls import AnyCall, ForeignCall, as_call, foreign_rows
 from django_belay.workflows._handle import Group, WorkflowHandle, check_text
@@ -121,7 +122,7 @@ class Batch(Group):
         # Keep all dependencies on one row. With intermediate jobs that each wait for a few dozen members,
         # every ack would find a dependent and read the whole workflow.
         names = tuple(str(row.wf_name) for row in self._rows)
-        job = replace(job, input=copy_value(job.input))
+        job = add_order(replace(job, input=copy_value(job.input)), registry.find(job.kind))
         return replace(job, wf_deps=names, wf_ignore=IGNORABLE, state="held" if names else "ready")
 
     def __len__(self) -> int:

@@ -26,13 +26,14 @@ from django_belay._api.cron_job import (
     external_schedule_error,
     get_settings_schedules,
     is_external,
+    split_details,
     to_pause_row,
     to_stored,
 )
 from django_belay._api.timezones import MUST_BE_AWARE, require_zone, to_aware
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
-from django_belay.contract.json_value import json_text, loads
+from django_belay.contract.json_value import dumps, json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
@@ -41,6 +42,7 @@ from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.parsing.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
+from django_belay.records.reserved import INPUT_ZONES_KEY
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow, Storage
 
@@ -294,6 +296,7 @@ class _Schedules:
 
     def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
         problem, next_run = _evaluate(entry)
+        entry, _ = split_details(entry)
         origin = self._origin(entry.name)
         hosted = entry if isinstance(entry, HostedSchedule) else None
         return Schedule(
@@ -376,7 +379,14 @@ def _build_row(
         timezone=None if timezone is None else str(find_zone(timezone)),
         catch_up=catch_up,
     )
-    return to_stored(row)
+    if not isinstance(kind, str):
+        return to_stored(row, kind.definition.codec.find_zones((), input or {}))
+    # JSON has no zones, so an edit that leaves the input as it is keeps them.
+    return to_stored(row, _read_zones(existing) if existing and existing.input == row.input else None)
+
+
+def _read_zones(row: CronRow) -> JSON:
+    return decrypt_if_needed(split_details(row)[1].get(INPUT_ZONES_KEY), conf.get().encryption_keys)
 
 
 def _resolve_kind(kind: str | JobFunction[..., Any]) -> str:
@@ -405,11 +415,12 @@ def _comparable(row: CronRow) -> CronRow:
     The input is decrypted because encryption produces different bytes each time. An input encrypted with
     an older key is left as is, so that it compares unequal and is rewritten with the current key.
     """
-    value = row.input
+    value, options = row.input, row.opts
     if is_encrypted(value):
         with suppress(BelayError):
-            value = [decrypt_if_needed(value, conf.get().encryption_keys[:1])]
-    return replace(row, input=_as_json(value), opts=_as_json(row.opts), updated_at=None)
+            arguments = decrypt_if_needed(value, conf.get().encryption_keys[:1])
+            value, options = [dumps(arguments).decode(), _read_zones(row)], split_details(row)[0].opts
+    return replace(row, input=_as_json(value), opts=_as_json(options), updated_at=None)
 
 
 def _as_json(value: JSON) -> JSON:

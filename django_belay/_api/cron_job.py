@@ -11,12 +11,18 @@ from django_belay import conf
 from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._api.options import merge_options
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.job import NewJob
+from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
+from django_belay.engine.enqueueing.rows import count_named_objects
 from django_belay.exceptions import ConfigurationError, InvalidCron
+from django_belay.inputs.containers import copy_value
+from django_belay.inputs.order import restore_order
+from django_belay.inputs.zones import Zones
 from django_belay.parsing.durations import to_timedelta
+from django_belay.records.arguments import encode_zones, get_details, without_details
+from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY
 from django_belay.registry import JobDefinition, JobOptions, Shared, Unique, get_key, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
 from django_belay.storage.base.runtime import PAUSE_KEY
@@ -76,9 +82,33 @@ def to_pause_row(entry: CronRow, *, paused: bool) -> CronRow:
     )
 
 
-def to_stored(row: CronRow) -> CronRow:
-    """Validate a row, convert its options to JSON and, if the job requires it, encrypt its input."""
-    return replace(row, input=build_job(row, conf.clock().now()).input, opts=encode_options(row))
+def to_stored(row: CronRow, zones: Zones | None = None) -> CronRow:
+    """Validate a row, convert its options to JSON and, if the job requires it, encrypt its input.
+
+    The ``meta`` option gets the order and the zones of the input, which any SDK then copies to the jobs.
+    """
+    job, options = build_job(row, conf.clock().now()), encode_options(row)
+    details = get_details(job.meta)
+    if zones:
+        details[INPUT_ZONES_KEY] = encode_zones(
+            zones, conf.get().encryption_keys if is_encrypted(job.input) else None
+        )
+    if details:
+        options["meta"] = {**options.get("meta", {}), **details}
+    return replace(row, input=job.input, opts=options)
+
+
+def split_details(entry: CronRow) -> tuple[CronRow, dict[str, JSON]]:
+    """Return a schedule as it was given to ``to_stored()``, and what that has added to its ``meta``."""
+    details = get_details(entry.opts.get("meta")) if isinstance(entry.opts, dict) else {}
+    if not details:
+        return entry, details
+    input, options = copy_value(entry.input), dict(entry.opts)
+    if isinstance(input, dict) and INPUT_ORDER_KEY in details:
+        restore_order(input, details[INPUT_ORDER_KEY])
+    if meta := without_details(options.pop("meta")):
+        options["meta"] = meta
+    return replace(entry, input=input, opts=options), details
 
 
 def is_pause(row: CronRow) -> bool:
@@ -117,6 +147,13 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
         InvalidInput: The input does not match the job's signature or cannot be stored.
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
+    entry, details = split_details(entry)
+    # Without a description, a stored input has only the backend's order.
+    job = _build_job(entry, now, has_order=entry.updated_at is None or INPUT_ORDER_KEY in details)
+    return replace(job, meta=details | job.meta) if details else job
+
+
+def _build_job(entry: CronRow, now: datetime, *, has_order: bool) -> NewJob:
     try:
         check_name("kind", entry.kind)
         definition = registry.find(entry.kind)
@@ -132,7 +169,8 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     if is_encrypted(value):  # Its size was checked before it was encrypted.
         return make_row_builder(definition.kind, replace(options, encrypted=False), now=now).make(value, b"")
     definition.codec.decode(value)
-    rows = make_row_builder(definition.kind, options, now=now)
+    named_objects = count_named_objects(definition) if has_order else None
+    rows = make_row_builder(definition.kind, options, now=now, named_objects=named_objects)
     limits = conf.get()
     return rows.make(
         *to_bounded_jsonb(value, path="input", max_depth=limits.max_depth, max_bytes=limits.max_input_bytes)

@@ -22,11 +22,11 @@ from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.enqueueing.keys import Decode, get_identity, keep_former_keys, qualify
-from django_belay.engine.enqueueing.rows import RowBuilder, collect_meta, wrap_insert
+from django_belay.engine.enqueueing.rows import RowBuilder, collect_meta, count_named_objects, wrap_insert
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
-from django_belay.registry import JobDefinition, JobOptions
+from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
 
@@ -35,10 +35,17 @@ _KEY_SALT = "django_belay._api.replayed_enqueues"
 
 
 def make_row_builder(
-    kind: str, options: JobOptions, *, now: datetime, decode: Decode | None = None
+    kind: str,
+    options: JobOptions,
+    *,
+    now: datetime,
+    decode: Decode | None = None,
+    named_objects: int | None = 1,
 ) -> RowBuilder:
     """Return a row builder that applies the project's settings."""
-    return RowBuilder(kind, options, conf.get(), conf.meta_sources(), now, decode)
+    return RowBuilder(
+        kind, options, conf.get(), conf.meta_sources(), now, decode, named_objects=named_objects
+    )
 
 
 def qualify_address(address: int | str) -> int | str:
@@ -79,7 +86,9 @@ def build_foreign_job(
     value, data = to_bounded_jsonb(
         dict(input), path=path, max_depth=limits.max_depth, max_bytes=limits.max_input_bytes
     )
-    return make_row_builder(kind, options, now=now, decode=decode).make(value, data, path=path, copy=copy)
+    named_objects = count_named_objects(registry.find(kind)) if copy else None
+    rows = make_row_builder(kind, options, now=now, decode=decode, named_objects=named_objects)
+    return rows.make(value, data, path=path, copy=copy)
 
 
 class JobBuilder:
@@ -88,7 +97,13 @@ class JobBuilder:
     def __init__(self, definition: JobDefinition, options: JobOptions, now: datetime) -> None:
         self._definition, self._options, self._codec = definition, options, definition.codec
         self._limits = conf.get()
-        self._rows = make_row_builder(definition.kind, options, now=now, decode=self._codec.decode)
+        self._rows = make_row_builder(
+            definition.kind,
+            options,
+            now=now,
+            decode=self._codec.decode,
+            named_objects=count_named_objects(definition),
+        )
 
     def is_current(self, definition: JobDefinition, options: JobOptions) -> bool:
         """Return whether a new builder would make the same rows, so that a later call can use this one."""
@@ -102,6 +117,10 @@ class JobBuilder:
         value, data = self._codec.encode_json(
             args, kwargs, path=path, max_depth=self._limits.max_depth, max_bytes=self._limits.max_input_bytes
         )
+        if self._codec.has_datetimes:
+            return self._rows.make(
+                value, data, path=path, copy=copy, zones=self._codec.find_zones(args, kwargs)
+            )
         return self._rows.make(value, data, path=path, copy=copy)
 
     def make_many(self, inputs: Iterable[Mapping[str, Any]]) -> Iterator[NewJob]:

@@ -7,6 +7,7 @@ measure a value first. For plain data, that replaces the parsing with which ``js
 from __future__ import annotations
 
 import json
+from collections import OrderedDict
 from collections.abc import Iterable
 from math import isfinite
 from typing import Any
@@ -32,32 +33,37 @@ def to_bounded_jsonb(
     The caller checks the exact size.
     """
     stop_at = max(max_bytes, _EXACT_BYTES)
-    size, data = _measure_and_dump(value, max_depth, stop_at)
+    size, data, has_own_order = _measure_and_dump(value, max_depth, stop_at)
     if size > stop_at:
         raise PayloadTooLarge(path, size=size, limit=max_bytes, setting=setting, is_exact=False)
     if data is None or (_BACKSLASH in data and b"\\u0000" in data):
-        return to_jsonb(value, path=path, max_depth=max_depth)
+        value, data = to_jsonb(value, path=path, max_depth=max_depth)
+        if has_own_order:  # orjson ignores OrderedDict.move_to_end().
+            return to_jsonb(normalize_json(value, JsonRules(max_depth=max_depth)), max_depth=max_depth)
     return value, data
 
 
 def dump_any_size(value: Any) -> bytes:
     """Like ``dumps()``, but use less memory for a very large value."""
-    size, data = _measure_and_dump(value, MAX_DEPTH, _ORJSON_BYTES)
+    size, data, _ = _measure_and_dump(value, MAX_DEPTH, _ORJSON_BYTES)
     if size > _ORJSON_BYTES:
         return json.dumps(normalize_json(value, JsonRules.envelope()), ensure_ascii=False).encode()
     return data or dumps(value)
 
 
-def _measure_and_dump(value: Any, max_depth: int, stop_at: int) -> tuple[int, bytes | None]:
-    """Return a lower bound of a value's size as JSON, and the JSON if it is plain data within both limits."""
-    size, is_plain = 0, True
+def _measure_and_dump(value: Any, max_depth: int, stop_at: int) -> tuple[int, bytes | None, bool]:
+    """Return a lower bound of a value's size as JSON, and the JSON if it is plain data within both limits.
+
+    The third result is whether the value contains an ``OrderedDict``.
+    """
+    size, is_plain, has_own_order = 0, True, False
     # Each entry has a container's contents and their depth. A flat input takes only one iteration.
     pending: list[tuple[Iterable[Any], int]]
     pending = [((*value, *value.values()), 2) if type(value) is dict else ((value,), 1)]
     while pending:
         items, depth = pending.pop()
         if depth > max_depth or size > stop_at:
-            return size, None
+            return size, None, False
         for item in items:
             cls = type(item)  # isinstance() would evaluate lazy objects.
             if cls is str:
@@ -66,7 +72,8 @@ def _measure_and_dump(value: Any, max_depth: int, stop_at: int) -> tuple[int, by
                 pass
             elif cls is dict or issubclass(cls, dict):
                 size += 4 * len(item)  # Two quotes, a colon and a comma.
-                is_plain &= cls is dict
+                if cls is not dict:
+                    is_plain, has_own_order = False, has_own_order or issubclass(cls, OrderedDict)
                 pending.append(((*item, *item.values()), depth + 1))
                 if size > stop_at:
                     break
@@ -78,6 +85,6 @@ def _measure_and_dump(value: Any, max_depth: int, stop_at: int) -> tuple[int, by
                 size += len(item) if issubclass(cls, str) else 0
                 is_plain = False
     try:
-        return size, orjson.dumps(value) if is_plain and size <= stop_at else None
+        return size, orjson.dumps(value) if is_plain and size <= stop_at else None, has_own_order
     except TypeError:  # A key is not a string, an integer exceeds 64 bits, or a string has a lone surrogate.
-        return size, None
+        return size, None, False

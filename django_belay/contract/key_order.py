@@ -62,7 +62,7 @@ def _find_keys(value: JSON, seen: set[_Keys]) -> Iterator[_Keys]:
             seen.add(keys)
             yield keys
         value = value.values()
-    elif type(value) is not list:
+    elif type(value) is not list or _CONTAINERS.isdisjoint(map(type, value)):
         return
     for item in value:
         if type(item) in _CONTAINERS:

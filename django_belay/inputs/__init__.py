@@ -25,6 +25,7 @@ from django_belay.inputs.compiler import Compiler, allow_default
 from django_belay.inputs.containers import describe_name_mismatch
 from django_belay.inputs.scalars import ANY, TypeCodec, wrong_type_error
 from django_belay.inputs.signatures import function_name, omit_defaults, read_signature, require_annotation
+from django_belay.inputs.zones import Zones, describe_zones, restore_zones
 
 _Parameter = inspect.Parameter
 _NO_ARGUMENTS: Mapping[str, Any] = {}
@@ -46,9 +47,11 @@ class InputCodec:
         required: The names of the parameters without a default.
         takes_context: Whether the function's first parameter is the job context, which is not stored.
         hints: Advice to add to the error about an unexpected argument, by its name.
+        has_datetimes: Whether an argument may contain a ``datetime``. It is set by ``compile()``.
     """
 
     hints: Mapping[str, str] = {}
+    has_datetimes = False
 
     def __init__(
         self, function: Callable[..., Any], signature: inspect.Signature, *, takes_context: bool
@@ -89,6 +92,11 @@ class InputCodec:
         """The signature that callers pass their arguments to."""
         return self._signature
 
+    @property
+    def named_objects(self) -> int:
+        """How many of an input's first objects hold named parameters, whose order the function can't see."""
+        return int(len(self.parameters) == len(self._signature.parameters))
+
     def compile(self) -> _Compiled:
         """Resolve the annotations once. Raise ``ConfigurationError`` if any is undefined or unsupported."""
         # No lock is needed, because threads that compile concurrently produce equivalent results.
@@ -96,6 +104,7 @@ class InputCodec:
             compiler, parameters = Compiler(), self._signature.parameters.values()
             codecs = {p.name: self._compile_parameter(p, compiler) for p in parameters}
             extra = next((codecs.pop(p.name) for p in parameters if p.kind is _Parameter.VAR_KEYWORD), None)
+            self.has_datetimes |= compiler.has_datetimes
             self._compiled = _Compiled(codecs, extra)
         return self._compiled
 
@@ -152,6 +161,14 @@ class InputCodec:
         if not isinstance(input, (dict, Mapping)):  # The check for an abstract class is slow.
             raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, path, decode=True)
+
+    def find_zones(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Zones:
+        """Return the time zones of arguments that ``encode()`` has accepted."""
+        return describe_zones(self.bind(args, kwargs, "input")) if self.has_datetimes else {}
+
+    def restore_zones(self, decoded: dict[str, Any], zones: Zones) -> dict[str, Any]:
+        """Return the result of ``decode()`` with the zones from ``find_zones()``."""
+        return restore_zones(decoded, zones)
 
     def wrap_arguments(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Convert keyword arguments for ``call_signature`` to those of the job function."""
@@ -282,6 +299,8 @@ class ModelArguments(dict[str, Any]):
 class ModelInputCodec(InputCodec):
     """The codec of a chunk job's Pydantic model. It checks names, and leaves the values to Pydantic."""
 
+    has_datetimes = True
+
     def __init__(self, model: type) -> None:
         parameters = [
             _Parameter(
@@ -299,6 +318,10 @@ class ModelInputCodec(InputCodec):
             return ModelArguments(load_model(self._function, input))
         except JsonError as error:
             raise error.as_invalid_input(path) from None
+
+    def restore_zones(self, decoded: dict[str, Any], zones: Zones) -> ModelArguments:
+        assert isinstance(decoded, ModelArguments)
+        return ModelArguments(restore_zones({"item": decoded.item}, zones)["item"])
 
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         return dict(dump_model(self._function, self.decode(input).item, exact=False))

@@ -39,9 +39,14 @@ _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final
 
 
 class Compiler:
-    """Builds codecs from type annotations, including recursive types."""
+    """Builds codecs from type annotations, including recursive types.
+
+    Attributes:
+        has_datetimes: Whether a value of the types that it has compiled may contain a ``datetime``.
+    """
 
     def __init__(self, *, returns: bool = False) -> None:
+        self.has_datetimes = False
         self._returns = returns
         self._subject = "return values" if returns else "job arguments"
         self._cache: dict[Any, TypeCodec] = {}
@@ -50,6 +55,7 @@ class Compiler:
         """Return the codec for a resolved annotation. Raise ``ConfigurationError`` if it is unsupported."""
         codec = _scalar(annotation)
         if codec is not None:
+            self.has_datetimes |= codec.name == "datetime"
             return codec
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
         if origin in _WRAPPERS:
@@ -77,6 +83,7 @@ class Compiler:
             key, value = arguments or (str, Any)
             return dict_codec(self._key(key), self.compile(value))
         if is_model(origin) and annotation not in self._cache and self._needs_pydantic(annotation):
+            self.has_datetimes = True
             return model_codec(annotation)
         if typing.is_typeddict(annotation):
             return self._build_once(annotation, lambda: self._typed_dict(annotation))

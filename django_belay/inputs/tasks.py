@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any
 
 from django_belay.contract.json_value import check_json
@@ -27,6 +28,12 @@ class TaskCodec(InputCodec):
     def call_signature(self) -> inspect.Signature:
         signature = read_signature(self._task.func)
         return signature.replace(parameters=list(signature.parameters.values())[self._task.takes_context :])
+
+    @cached_property
+    def named_objects(self) -> int:
+        """The input itself, and its ``kwargs`` unless the task has ``**kwargs``."""
+        parameters = self.call_signature.parameters.values()
+        return 1 if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters) else 2
 
     def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
         if isinstance(input, Mapping) and "args" in input and "kwargs" in input:  # See with_argument().

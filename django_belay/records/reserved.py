@@ -68,8 +68,8 @@ def select(place: Place, having: Trait | Lifetime) -> tuple[str, ...]:
 
 
 def copy_meta(meta: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a job's ``meta`` for another job, without the keys that tie it to budgets, lines and other jobs."""
-    own = (SERIAL_KEY, SCHEDULE_KEY, *select(Place.META, Trait.NOT_FORKED))
+    """Return a job's ``meta`` for another job, without the keys that tie it to its input, budgets, lines and other jobs."""
+    own = (SERIAL_KEY, SCHEDULE_KEY, INPUT_ORDER_KEY, INPUT_ZONES_KEY, *select(Place.META, Trait.NOT_FORKED))
     return {key: value for key, value in meta.items() if key not in own}
 
 
@@ -239,6 +239,8 @@ PREVIOUS_KEY = _meta("$continues", "A continuation's number and the job before i
 _meta(STATE_SIGNAL, "The published value that a continuation inherits.", _HIDDEN, _NOT_FORKED)
 SCHEDULE_KEY = _meta("$schedule", "The `cron_name` and `cron_slot` that a continuation inherits.", _HIDDEN)
 ORDER_KEY = _meta("$key_order", "The order of keys that a continuation inherits.", _HIDDEN, _NOT_FORKED)
+INPUT_ORDER_KEY = _meta("$order", "The order of the keys in the job's arguments.", _HIDDEN)
+INPUT_ZONES_KEY = _meta("$zones", "The time zones of the job's arguments.", _HIDDEN)
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
 SERIAL_ANCESTOR_KEY = _meta("$serial_ancestor", "True if an ancestor is serial.", _HIDDEN, _NOT_FORKED)
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")

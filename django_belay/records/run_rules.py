@@ -6,7 +6,8 @@ that states none gets what releases before 1.5 gave it: the keys in the storage'
 A run states a rule only if it makes a difference to the job. If the job's first record is the result of a ``@step``
 call, the rules are added to its header. Otherwise they are in the name of a record before it.
 
-For example, a job on the journal gets ``{"alice": 1, "bo": 2}``. Its first run sees ``bo`` first, as on PostgreSQL, and
+The rules about keys apply to ``meta``, and to an input whose own order isn't stored (``arguments.py``). For example, a job on
+the journal has the ``meta`` ``{"alice": 1, "bo": 2}``. Its first run sees ``bo`` first, as on PostgreSQL, and
 records ``$sharing:rules:jsonb``. If 1.4 started the job, there is no such record, so later runs still see ``alice`` first.
 """
 

@@ -13,10 +13,10 @@ from django_belay import conf
 from django_belay._api.timezones import to_project_time
 from django_belay._compat.django import set_return_value
 from django_belay.contract import envelope
-from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.job import Job, Step
 from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.state import State
+from django_belay.records.arguments import read_input
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
 
@@ -109,7 +109,7 @@ def update_result(result: AnyResult, **changes: Any) -> None:
 
 def get_task_arguments(job: Job) -> tuple[list[Any], dict[str, Any]]:
     """Return the task's ``args`` and ``kwargs``, which are empty if the input has a different format."""
-    value = decrypt_if_needed(job.input, conf.get().encryption_keys)
+    value = read_input(job, conf.get().encryption_keys)
     if not isinstance(value, dict):
         return [], {}
     args, kwargs = value.get("args", []), value.get("kwargs", {})

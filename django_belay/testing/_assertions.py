@@ -14,7 +14,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.handles import JobHandle
 from django_belay.inputs.signatures import read_signature
-from django_belay.records.batch import decode_arguments
+from django_belay.records.arguments import read_arguments
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter
 
@@ -137,7 +137,7 @@ def _arguments(row: Job) -> dict[str, Any]:
     if definition is None:
         return value if isinstance(value, dict) else {}
     try:
-        arguments = decode_arguments(definition.codec, row, value)
+        arguments = read_arguments(definition.codec, row, conf.get().encryption_keys)
     except BelayError:
         return {}  # The input does not match the signature, so the job would fail too.
     task = getattr(definition.function, "task", None)

@@ -1,4 +1,4 @@
-"""A job that 1.4 has started goes on seeing what it saw, where the current code would show it more."""
+"""A job that an earlier release has started goes on seeing what it saw, where the current code would show it more."""
 
 import pytest
 
@@ -16,6 +16,8 @@ URLS = """
 """
 JOBS = """
     import os
+    from datetime import datetime, timedelta
+    from zoneinfo import ZoneInfo
 
     from django.urls import reverse, set_script_prefix
     from django_belay import Batch, signals, step
@@ -104,6 +106,22 @@ JOBS = """
         if number < 2:
             ctx.continue_as_new(label=label, amounts=amounts, number=number + 1)
 
+    @job(max_attempts=1)
+    def rebuilt_pages(ctx, label: str, amounts, number: int = 0):
+        pay(label, list(amounts)[number])
+        ctx.wait_signal("checked", scope="all")
+        if number < 2:
+            ctx.continue_as_new(label=label, amounts=OTHER, number=number + 1)
+
+    @job(max_attempts=1)
+    def next_week(ctx, label: str, at: datetime):
+        pay(label, (at + timedelta(days=7)).isoformat())
+        receive.enqueue(f"{label}-enqueued", OTHER)
+        ctx.call(receive, f"{label}-called", OTHER)
+        ctx.wait_signal("checked", scope="all")
+
+    BERLIN = datetime(2026, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+
     def set_own_prefix(sender, job, **arguments):
         if job.meta.get("prefix"):
             set_script_prefix(job.meta["prefix"])
@@ -181,6 +199,26 @@ def test_started_job_finishes_with_what_it_saw(project, old_source, storage, is_
     assert list(notes.values()) == [order] * 9
 
 
+@pytest.mark.parametrize("storage", ["journal", pytest.param("postgres", marks=pytest.mark.release)])
+def test_job_without_a_stored_order_or_zone_keeps_what_it_saw(project, get_source):
+    create(project)
+    start = "rebuilt_pages.enqueue('{0}-pages', OTHER); next_week.enqueue('{0}', BERLIN); drain()".format
+    run(project, get_source("1.5"), f"start_dictionaries(); {start('old')}")
+    run(project, ROOT, f"{start('new')}; client.find('step').fork(replace=True); finish()")
+
+    notes = get_notes(project)
+    assert [notes.pop("old"), notes.pop("new")] == [
+        ["2026-04-03T09:00:00+01:00"],
+        ["2026-04-03T09:00:00+02:00"],
+    ]
+    assert [notes.pop(f"{age}-{way}") for age in ("old", "new") for way in ("enqueued", "called")] == [
+        ["ran"]
+    ] * 4
+    for label in ("new-pages", "step-encrypted", "numbered-encrypted"):
+        assert notes.pop(label) == ["carmen", "bo", "alice"]
+    assert list(notes.values()) == [["bo", "alice", "carmen"]] * 10
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("storage", ["journal"])
 def test_job_that_was_only_enqueued_follows_the_current_rules(project, old_source):
@@ -203,10 +241,10 @@ def test_continuations_keep_the_order_that_their_series_began_with(project, old_
     forked = snoozed.replace("'snoozed'", "'forked'")
     run(project, old_source, f"pages.enqueue('waiting', SORTED); {snoozed}; {forked}; drain()")
     project.write("upgraded", "")
-    new = "pages.enqueue('new', SORTED); snoozed_pages.enqueue('new-plain', SORTED)"
+    new = "pages.enqueue('new', OTHER); snoozed_pages.enqueue('new-plain', OTHER)"
     resume = "client.find('forked').fork(); [client.find(key).reschedule(0) for key in ('snoozed', 'forked')]"
     run(project, ROOT, f"{new}; {resume}; finish()")
-    old_order, new_order = ["alice", "bo", "carmen"], ["bo", "alice", "carmen"]
+    old_order, new_order = ["alice", "bo", "carmen"], ["carmen", "bo", "alice"]
     expected = {"waiting": old_order, "snoozed": old_order, "new": new_order, "new-plain": new_order}
     notes = get_notes(project)
     assert sorted(notes.pop("forked")) == ["alice", "bo", "bo", "carmen", "carmen"]

@@ -17,17 +17,17 @@ QUEUES = {"default": 4, "results": 2, "chunks": 1}
 KEY = b"k" * 32
 #: The only ways in which a value may change, each with its sentence in the reference.
 EXCEPTIONS = {
-    "keys": "The keys of arguments, `meta` and payloads are in PostgreSQL's order",
+    "keys": "The keys of `meta` and payloads are in PostgreSQL's order",
     "result": "On the journal, the keys of a result can be sorted",
     "tuple": "A tuple without an annotation becomes a list",
     "zero": "`-0.0` can become `0.0`",
-    "zone": "A `datetime` keeps its offset from UTC, but not the name of its time zone",
+    "zone": "In a result, a `datetime` that an annotation describes keeps its offset from UTC, but not its time zone",
     "set": "A set has no order",
     "call": "`call()` and `call_kind()` don't copy their arguments",
     "on_complete": "A batch's `on_complete` job",
 }
-#: The rows that the exception "keys" doesn't apply to.
-ORDERED_ROWS = ("encrypted_job", "undo_argument", "on_abort_argument", *(r for r in ROWS if "result" in r))
+#: The rows that the exception "keys" applies to.
+REORDERED_ROWS = ("meta", "signal", "message", "steering")
 #: The rows that the exception "tuple" doesn't apply to.
 STEP_ROWS = ("step_result", "undo_result")
 #: A chunk job can't wait.
@@ -59,9 +59,9 @@ def get_key_text(key):
     return str(key.value if isinstance(key, Enum) else key).encode()
 
 
-def apply_exceptions(value, key_order, keeps_tuples):
+def apply_exceptions(value, key_order, keeps_tuples, keeps_zones):
     """Return what a job gets for a value. ``key_order`` sorts the text of keys, or is ``None`` to keep their order."""
-    apply = partial(apply_exceptions, key_order=key_order, keeps_tuples=keeps_tuples)
+    apply = partial(apply_exceptions, key_order=key_order, keeps_tuples=keeps_tuples, keeps_zones=keeps_zones)
     if fields := get_fields(value):
         value = deepcopy(value)
         vars(value).update({name: apply(item) for name, item in fields.items()})
@@ -70,7 +70,7 @@ def apply_exceptions(value, key_order, keeps_tuples):
         return {key: apply(value[key]) for key in keys}
     elif isinstance(value, list | tuple):
         return (type(value) if keeps_tuples else list)(map(apply, value))
-    elif isinstance(value, datetime) and value.tzinfo:
+    elif isinstance(value, datetime) and value.tzinfo and not keeps_zones:
         return datetime.combine(value.date(), value.time(), timezone(value.utcoffset()))
     return value
 
@@ -85,10 +85,12 @@ def blur(description):
 
 def get_expected(cell, storage):
     row = cell.partition("/")[0]
-    key_order = None if row in ORDERED_ROWS else lambda text: (len(text), text)
+    key_order = None if row not in REORDERED_ROWS else lambda text: (len(text), text)
     if (row, storage) == ("handle_result", "journal"):
         key_order = bytes
-    return blur(describe(apply_exceptions(make_value(cell), key_order, row in STEP_ROWS)))
+    return blur(
+        describe(apply_exceptions(make_value(cell), key_order, row in STEP_ROWS, "result" not in row))
+    )
 
 
 class Observer:

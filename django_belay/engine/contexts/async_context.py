@@ -20,6 +20,7 @@ from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.enqueueing.rows import ChildJob
 from django_belay.exceptions import Snooze
 from django_belay.parsing.durations import Duration
+from django_belay.records.arguments import without_details
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,7 +51,7 @@ class AsyncJobContext:
     @property
     def meta(self) -> JSON:
         """The free-form data the job was enqueued with."""
-        return self.job.meta
+        return without_details(self.job.meta)
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

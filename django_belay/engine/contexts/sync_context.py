@@ -20,6 +20,7 @@ from django_belay.engine.enqueueing.rows import ChildJob
 from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.parsing.durations import Duration, to_timedelta
+from django_belay.records.arguments import without_details
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,7 +51,7 @@ class JobContext:
     @property
     def meta(self) -> JSON:
         """The free-form data the job was enqueued with."""
-        return self.job.meta
+        return without_details(self.job.meta)
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -24,10 +24,10 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import orjson
 
-from django_belay.contract.encryption import encrypt
+from django_belay.contract.encryption import encrypt, is_encrypted
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_size import INPUT_SETTING, to_bounded_jsonb
-from django_belay.contract.json_value import JsonRules, check_json, normalize_json
+from django_belay.contract.json_value import MAX_DEPTH, JsonRules, check_json, dump_jsonb, normalize_json
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.enqueueing.keys import CallKeys, Decode, list_versions, with_former
@@ -35,10 +35,13 @@ from django_belay.engine.legacy.inputs import CopiedInput
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.inputs.containers import copy_value
+from django_belay.inputs.order import describe_order
+from django_belay.inputs.zones import Zones
 from django_belay.parsing.durations import as_seconds, to_timedelta
+from django_belay.records.arguments import encode_zones
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
-from django_belay.records.reserved import SERIAL_KEY, SHARED_KEY, copy_meta
+from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY, SERIAL_KEY, SHARED_KEY, copy_meta
 from django_belay.registry import (
     Debounce,
     JobDefinition,
@@ -62,6 +65,22 @@ def _copy_input(value: dict[str, Any], data: bytes) -> dict[str, Any]:
             copy: dict[str, Any] = orjson.loads(data)
             return copy if current_job_run.get() is None else CopiedInput(copy, value)
     return value
+
+
+def count_named_objects(definition: JobDefinition | None) -> int | None:
+    """Return the ``named_objects`` of a kind's rows. Another framework's message keeps its own order."""
+    if definition is None:
+        return 1
+    return None if definition.extension else definition.codec.named_objects
+
+
+def add_order(job: NewJob, definition: JobDefinition | None) -> NewJob:
+    """Return a row that was built without ``copy``, with the order that its input has now."""
+    named_objects = count_named_objects(definition)
+    if named_objects is None or is_encrypted(job.input):
+        return job
+    order = describe_order(orjson.loads(dump_jsonb(job.input, max_depth=MAX_DEPTH)), named_objects)
+    return replace(job, meta={**job.meta, INPUT_ORDER_KEY: order}) if order else job
 
 
 def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
@@ -108,7 +127,8 @@ class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
     See ``CallKeys`` for ``decode``. With ``is_follow_up``, the row follows from a job that was already accepted, so a
-    placeholder in a key doesn't prevent it.
+    placeholder in a key doesn't prevent it. See ``describe_order()`` for ``named_objects``. If that is ``None``, no order
+    is stored.
 
     Attributes:
         is_constant: Whether the rows depend only on the kind, the options, the settings and their input.
@@ -125,8 +145,10 @@ class RowBuilder:
         registry: Registry = registry,
         *,
         is_follow_up: bool = False,
+        named_objects: int | None = 1,
     ) -> None:
         self._is_follow_up = is_follow_up
+        self._named_objects = named_objects
         self._limits = limits
         self._options = options
         self._now = now
@@ -139,7 +161,7 @@ class RowBuilder:
         budget = options.budget
         if budget and budget.include_children:
             meta[SHARED_KEY] = True
-        self._kind, self._meta = kind, meta
+        self._kind, self._meta, self._last_meta = kind, meta, meta
         self._shared: dict[str, Any] = {
             "priority": options.priority,
             "max_attempts": options.max_attempts or limits.max_attempts,
@@ -161,11 +183,18 @@ class RowBuilder:
             self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
 
     def make(
-        self, value: dict[str, Any], data: bytes, *, path: str = "input", copy: bool = True, **fields: Any
+        self,
+        value: dict[str, Any],
+        data: bytes,
+        *,
+        path: str = "input",
+        copy: bool = True,
+        zones: Zones | None = None,
+        **fields: Any,
     ) -> NewJob:
         """Build a row from a validated input and its JSON encoding. ``fields`` sets additional columns.
 
-        Without ``copy``, a row that is not encrypted shares the containers in ``value``.
+        Without ``copy``, a row that is not encrypted shares the containers in ``value``, and has no order for them yet.
 
         Raises:
             PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
@@ -177,8 +206,10 @@ class RowBuilder:
         # A flat input needs no copy, and searching its JSON is the quickest way to rule out nesting.
         may_be_nested = _OPEN_ARRAY in data or data.rfind(_OPEN_OBJECT) > 0
         stored = _copy_input(value, data) if may_be_nested and copy else value
+        has_details = may_be_nested or zones or not self._named_objects
         if self._is_plain:
-            return NewJob(self._kind, self._options.queue, stored, self._meta, **self._shared, **fields)
+            meta = self._build_meta(stored, data if copy else None, zones) if has_details else self._meta
+            return NewJob(self._kind, self._options.queue, stored, meta, **self._shared, **fields)
 
         options = self._options
         if options.encrypted:
@@ -186,7 +217,8 @@ class RowBuilder:
         if self._input_partition:
             passed = value if options.encrypted else stored
             stored = self._keys.add_partition(self._input_partition, passed, stored)
-        job = NewJob(self._kind, options.queue, stored, self._meta, **self._shared, **fields)
+        meta = self._build_meta(stored, data if copy else None, zones) if has_details else self._meta
+        job = NewJob(self._kind, options.queue, stored, meta, **self._shared, **fields)
         job.partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
         self._check_key("partition_key", job.partition_key, value)
         if options.unique:
@@ -196,6 +228,19 @@ class RowBuilder:
         if options.serial is not None:
             job = self._make_serial(job, value)
         return job
+
+    def _build_meta(self, stored: dict[str, Any], data: bytes | None, zones: Zones | None) -> dict[str, JSON]:
+        """Return the ``meta`` with the input's order and zones. Equal rows share it, which speeds up a bulk insert."""
+        meta, is_secret = dict(self._meta), is_encrypted(stored)
+        if data is not None and self._named_objects is not None and not is_secret:
+            order = describe_order(stored, self._named_objects, data.count(_OPEN_OBJECT))
+            meta |= {INPUT_ORDER_KEY: order} if order else {}
+        if zones:
+            meta[INPUT_ZONES_KEY] = encode_zones(zones, self._limits.encryption_keys if is_secret else None)
+        last = self._last_meta
+        if meta != last:
+            self._last_meta = last = meta
+        return last
 
     def _get_key(self, name: str, option: KeyOption | None, value: dict[str, Any]) -> str | None:
         key = self._keys.get(name, option, value)
@@ -309,12 +354,14 @@ class ChildRowBuilder:
             now=now,
             registry=registry,
             decode=self._definition.codec.decode if self._definition else None,
+            named_objects=count_named_objects(self._definition or registry.find(self.kind)),
         )
 
     def make(self, arguments: Mapping[str, Any], *, path: str, **fields: Any) -> NewJob:
         """Validate a child job's arguments and build its row. ``fields`` sets its unique key and parent."""
         value, data = self._encode(arguments, path)
-        return self._rows.make(value, data, path=path, **fields)
+        zones = self._definition.codec.find_zones((), arguments) if self._definition else None
+        return self._rows.make(value, data, path=path, zones=zones, **fields)
 
     def _encode(self, arguments: Mapping[str, Any], path: str) -> tuple[dict[str, JSON], bytes]:
         if not isinstance(arguments, Mapping):

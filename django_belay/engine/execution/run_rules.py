@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.key_order import (
     has_two_orders,
     in_jsonb_order,
@@ -16,6 +16,7 @@ from django_belay.contract.key_order import (
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
+from django_belay.records.arguments import has_order, without_details
 from django_belay.records.run_rules import (
     JSONB_KEYS,
     SCHEDULE,
@@ -68,19 +69,23 @@ def order_keys(run: Run) -> bool:
     """Put a job's keys in PostgreSQL's order. Return whether the journal may give another run a different one."""
     job = run.job
     visible = _list_visible(run) if job.input or job.meta else None
-    if not visible:
+    if not visible or is_in_order(visible, sort_as_jsonb, sort_as_journal):
         return False
-    job.input, job.meta = in_jsonb_order(job.input), in_jsonb_order(job.meta)
-    return not is_in_order(visible, sort_as_jsonb, sort_as_journal)
+    _reorder_job(job, in_jsonb_order)
+    return True
 
 
 def _list_visible(run: Run) -> list[JSON]:
-    """Return the containers whose order the code can see.
+    """Return the containers in which the code can see the backend's order.
 
-    It can't see the order of named parameters, or of a Celery message.
+    It can't see that of named parameters, of a Celery message, or of an input whose own order is stored.
     """
     input, meta, definition = run.job.input, run.job.meta, run.definition
-    visible = [meta] if meta and type(meta) is dict else []
+    visible = []
+    if meta and type(meta) is dict:
+        visible = [own] if (own := without_details(meta)) else []
+        if has_order(meta):
+            return visible
     if type(input) is not dict or definition.extension:
         return visible
     found = 0
@@ -94,4 +99,8 @@ def _list_visible(run: Run) -> list[JSON]:
 def _reorder(job_run: DurableRun, order: Callable[[JSON], JSON]) -> None:
     own, shown = job_run.run.job, job_run.job  # A cleanup job shows its code the cancelled job's row.
     for job in [own] if shown is own else [own, shown]:
-        job.input, job.meta = order(job.input), order(job.meta)
+        _reorder_job(job, order)
+
+
+def _reorder_job(job: Job, order: Callable[[JSON], JSON]) -> None:
+    job.input, job.meta = job.input if has_order(job.meta) else order(job.input), order(job.meta)

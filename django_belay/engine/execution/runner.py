@@ -13,7 +13,7 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
-from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Snoozed
 from django_belay.engine.chunk_run import ChunkRun
@@ -43,7 +43,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
-from django_belay.records.batch import decode_arguments
+from django_belay.records.arguments import read_arguments
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.reserved import ATTEMPT_STEP, RULES, UNFROZEN
@@ -340,8 +340,7 @@ class Runner:
         """Decrypt a job's input and convert it to keyword arguments."""
         check_input_not_erased(run.job.id, run.job.input)
         try:
-            value = decrypt_if_needed(run.job.input, self._services.options.encryption_keys)
-            return decode_arguments(run.definition.codec, run.job, value)
+            return read_arguments(run.definition.codec, run.job, self._services.options.encryption_keys)
         except InvalidInput as error:
             if error.has_unknown_name:
                 snooze_for_newer_code(self._services, run.job, error)

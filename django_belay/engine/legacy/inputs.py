@@ -1,4 +1,4 @@
-"""Find the enqueues that a release before 1.5 recorded without copying their inputs."""
+"""The inputs of earlier releases, which had no stored order, and which an enqueue did not copy before 1.5."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from django_belay.contract.job import NewJob
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.job import Job, NewJob
 from django_belay.contract.json_value import JsonError, dumps
+from django_belay.inputs import InputCodec
+from django_belay.inputs.order import describe_order
+from django_belay.records.arguments import has_order
 
 
 class CopiedInput(dict[str, Any]):
@@ -17,6 +21,13 @@ class CopiedInput(dict[str, Any]):
     def __init__(self, copy: Any = (), original: dict[str, Any] | None = None) -> None:
         super().__init__(copy)  # dataclasses.asdict() calls the class as it would call dict.
         self.original = dict(self) if original is None else original
+
+
+def has_older_order(job: Job, codec: InputCodec) -> bool:
+    """Return whether a job sees its keys in a backend's order. Its continuations must too, because they may resume its loop."""
+    if has_order(job.meta) or is_encrypted(job.input) or not isinstance(job.input, dict):
+        return False
+    return describe_order(job.input, codec.named_objects) is not None
 
 
 def find_changed_originals(jobs: Sequence[NewJob]) -> list[NewJob] | None:

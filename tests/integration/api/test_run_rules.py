@@ -77,8 +77,8 @@ FIRST_CALLS = {
 
 
 @job(kind="run_rules.look", backoff=[0])
-def look(ctx, first: str, amounts: dict[str, int]):
-    seen.append((get_script_prefix(), list(amounts)))
+def look(ctx, first: str):
+    seen.append((get_script_prefix(), [name for name in ctx.meta if name in AMOUNTS]))
     FIRST_CALLS[first](ctx)
     if ctx.attempt == 1 and first != "wait":
         raise ConnectionError
@@ -91,7 +91,7 @@ def list_rule_records(handle):
 
 @pytest.mark.parametrize("first", FIRST_CALLS)
 def test_later_runs_see_the_same(first):
-    handle = look.enqueue(first, AMOUNTS)
+    handle = look.using(meta=AMOUNTS).enqueue(first)
     handle.send()
     drain(with_scheduled=True)
     handle.signal("go")
@@ -103,7 +103,7 @@ def test_later_runs_see_the_same(first):
 
 @pytest.mark.parametrize("first", ["step", "named_step"])
 def test_fork_sees_what_the_original_saw(first):
-    handle = look.enqueue(first, AMOUNTS)
+    handle = look.using(meta=AMOUNTS).enqueue(first)
     drain(with_scheduled=True)
     handle.fork()
     drain(with_scheduled=True)
@@ -112,7 +112,7 @@ def test_fork_sees_what_the_original_saw(first):
 
 def test_job_that_started_without_a_prefix_keeps_its_links(settings):
     settings.FORCE_SCRIPT_NAME = None
-    handle = look.enqueue("wait", {})
+    handle = look.enqueue("wait")
     drain()
     settings.FORCE_SCRIPT_NAME = "/portal"
     handle.signal("go")
@@ -123,7 +123,7 @@ def test_job_that_started_without_a_prefix_keeps_its_links(settings):
 
 def test_rules_take_a_record_only_if_they_matter_and_no_header_can_state_them(settings):
     def run(first, amounts):
-        handle = look.enqueue(first, amounts)
+        handle = look.using(meta=amounts).enqueue(first)
         drain(with_scheduled=True)
         return list_rule_records(handle)
 

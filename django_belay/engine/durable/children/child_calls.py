@@ -48,6 +48,7 @@ class ChildCall:
         calls = job_run.calls
         if self._too_large and CALLED + calls.numbering.qualify(self._name) in calls.history.steps:
             self._input, self._too_large = encode(), None  # An earlier run may have had a higher limit.
+        self._zones = {} if self._too_large else job.definition.codec.find_zones(args, kwargs)
         while self._is_bypassed():
             self._name = self._take_name()
         spawn = SPAWN + calls.numbering.qualify(self._name)
@@ -102,7 +103,10 @@ class ChildCall:
                 )
                 note_mismatch(error, SPAWN + name, SPAWN + name)
                 raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))
-        ChildJobs(job_run).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
+        codec = self._job.definition.codec
+        arguments = codec.decode(self._input)
+        arguments = codec.restore_zones(arguments, self._zones) if self._zones else arguments
+        ChildJobs(job_run).spawn(self._name, self._job, [arguments])
 
     def create_wait(self) -> ChildrenWait:
         return ChildrenWait(self._job_run, self._name, return_exceptions=False)

@@ -8,12 +8,15 @@ from typing import Any
 
 from django_belay.contract import encryption
 from django_belay.contract.job import JSON
+from django_belay.contract.json_value import dumps
 from django_belay.engine.caller import known_steps
 from django_belay.engine.contexts.compensation import Compensation
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.compensations import stored_arguments
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.exceptions import ConfigurationError
+from django_belay.inputs import InputCodec
+from django_belay.inputs.zones import describe_zones
 from django_belay.records.compensations import (
     BLOCK_KEY,
     COMPENSATION,
@@ -39,6 +42,9 @@ def declare(
         call, declaration = _match(job_run, name, input)
         if declaration is None:
             value = {"module": step.__module__, "step": name, "input": encrypt(job_run, input, data)}
+            value |= record_zones(
+                job_run, InputCodec.for_function(step, skip_first=None).bind(args, kwargs, name)
+            )
             declaration = _record(job_run, call, value)
     return Compensation(job_run, declaration)
 
@@ -55,6 +61,12 @@ def encrypt(job_run: DurableRun, input: JSON, data: bytes) -> JSON:
     """Return what to store for a compensation's input, whose JSON is ``data``. It is encrypted if the job's is."""
     is_secret = encryption.is_encrypted(job_run.job.input)
     return encryption.encrypt(data, job_run.services.options.encryption_keys) if is_secret else input
+
+
+def record_zones(job_run: DurableRun, arguments: Mapping[str, Any]) -> dict[str, JSON]:
+    """Return the field of a declaration that has the time zones of its arguments, if they have any."""
+    zones = describe_zones(arguments)
+    return {"zones": encrypt(job_run, zones, dumps(zones))} if zones else {}
 
 
 def decrypt(job_run: DurableRun, stored: JSON) -> JSON:

@@ -15,6 +15,7 @@ from django_belay.engine.durable.compensations import stored_arguments
 from django_belay.engine.services import Services
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import read_signature
+from django_belay.inputs.zones import restore_zones
 from django_belay.records.compensations import find_undone_step
 from django_belay.records.step_history import read_value
 from django_belay.records.value_types import decode_result
@@ -42,7 +43,7 @@ def resolve(services: Services, declaration: Step, recorded: Mapping[str, Step])
         if undone := find_undone_step(declaration.name):
             return _resolve_undo(services, step, call, recorded.get(undone))
         input = decrypt_if_needed(call["input"], services.options.encryption_keys)
-        return Call(step, stored_arguments.decode(services, step, input))
+        return Call(step, _add_zones(services, call, stored_arguments.decode(services, step, input)))
     except (InvalidInput, JsonError) as error:
         return Mismatch(error, f"The compensation {call['step']!r} no longer accepts its stored arguments.")
 
@@ -51,7 +52,7 @@ def _resolve_undo(
     services: Services, undo: Callable[..., Any], call: Mapping[str, JSON], result: Step | None
 ) -> Call | Mismatch:
     input = decrypt_if_needed(call["arguments"], services.options.encryption_keys)
-    arguments = stored_arguments.decode(services, undo, input, omit=[RESULT])
+    arguments = _add_zones(services, call, stored_arguments.decode(services, undo, input, omit=[RESULT]))
     if RESULT in read_signature(undo).parameters:
         definition = known_steps.find_undone(undo, call["undoes"])
         if definition is None:
@@ -60,6 +61,11 @@ def _resolve_undo(
             )
         arguments[RESULT] = result and decode_result(envelope.decode(result.value), definition.codec)
     return Call(undo, arguments)
+
+
+def _add_zones(services: Services, call: Mapping[str, JSON], arguments: dict[str, Any]) -> dict[str, Any]:
+    zones = decrypt_if_needed(call.get("zones"), services.options.encryption_keys)
+    return restore_zones(arguments, zones) if zones else arguments
 
 
 def _missing(difference: str) -> Mismatch:

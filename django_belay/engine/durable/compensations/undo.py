@@ -71,6 +71,7 @@ def declare(
                 "module": undo.__module__,
                 "step": name,
                 "arguments": compensations.encrypt(job_run, input, data),
+                **compensations.record_zones(job_run, wanted),
                 "undoes": definition.name,
                 "unfinished": _get_policy(definition).value,
                 KEY_FIELD: list(key_record),

@@ -14,7 +14,9 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.enqueueing.keys import CallKeys, list_versions
 from django_belay.engine.enqueueing.rows import RowBuilder
+from django_belay.engine.legacy.inputs import has_older_order
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.arguments import get_details, has_order, without_details
 from django_belay.records.compensations import list_compensations
 from django_belay.records.lines import digest_key
 from django_belay.records.messages import Continuation, Continue, Inbox
@@ -91,7 +93,7 @@ def _has_open_descendant(storage: Storage, job_id: int) -> bool:
 def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
     """Return a row with the job's options. The ack adds what is left of the budget."""
     job, definition, services = job_run.run.job, job_run.run.definition, job_run.services
-    inbox, meta = Inbox.of(job), dict(job.meta) if isinstance(job.meta, dict) else {}
+    inbox, meta = Inbox.of(job), dict(without_details(job.meta)) if isinstance(job.meta, dict) else {}
     meta.pop(ORIGIN_KEY, None)
     if not inherits_schedule(job):
         meta.pop(SCHEDULE_KEY, None)
@@ -113,6 +115,7 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
         meta_sources=(),
         now=services.clock.now(),
         is_follow_up=True,
+        named_objects=None if has_older_order(job, definition.codec) else definition.codec.named_objects,
     )
     value, data = definition.codec.encode_json(
         (),
@@ -131,8 +134,9 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
                 f"Job {job.id} cannot continue as a new job with another serial key, because it would not wait "
                 "for that key's turn. Use enqueue() instead."
             )
-    row = builder.make(value, data, unique_key=inbox.address, unique_mode="incomplete")
+    zones = definition.codec.find_zones((), arguments)
+    row = builder.make(value, data, zones=zones, unique_key=inbox.address, unique_mode="incomplete")
     needs_order = not (services.storage.capabilities.jsonb_order or job_run.has_sorted_keys)
-    if needs_order and has_two_orders([dict(row.input), meta]):
+    if needs_order and has_two_orders([None if has_order(row.meta) else dict(row.input), meta]):
         meta[ORDER_KEY] = JSONB_KEYS
-    return replace(row, meta=meta, parent_id=job.parent_id)
+    return replace(row, meta=meta | get_details(row.meta), parent_id=job.parent_id)

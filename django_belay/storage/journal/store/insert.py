@@ -12,6 +12,7 @@ from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.records import replacement
+from django_belay.records.arguments import without_details
 from django_belay.records.debounce import is_next
 from django_belay.records.key_conflicts import check_holder
 from django_belay.records.lines import get_serial_key
@@ -280,7 +281,7 @@ def _build_row(job: NewJob, job_id: int, txn: Transaction) -> Row:
         "queue": job.queue,
         "state": job.state,
         "input": job.input,
-        "meta": job.meta,
+        "meta": without_details(job.meta) if job.meta and txn.memory.profile == "strict" else job.meta,
         "priority": job.priority,
         "max_attempts": job.max_attempts,
         "partition_key": job.partition_key,
