@@ -44,6 +44,7 @@ from django_belay.tasks_backend._compat import (
     to_json,
 )
 from django_belay.tasks_backend._result import META_BACKEND, build_task_result, flip_priority, update_result
+from django_belay.tasks_backend._retries import META_RETRIES, asks_for_retries
 from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
 from django_belay.utils.log import get_logger
 
@@ -159,8 +160,10 @@ class BelayBackend(BaseTaskBackend):
         arguments: dict[str, Any] = {"args": to_json(list(args)), "kwargs": to_json(dict(kwargs))}
         now = conf.clock().now()
         options = self._options(task)
-        options = replace(options, meta={**options.meta, META_BACKEND: self.alias})
-        job = enqueue.JobBuilder(registry.get(task.module_path), options, now).make((), arguments)
+        definition, meta = registry.get(task.module_path), {**options.meta, META_BACKEND: self.alias}
+        if asks_for_retries(options) and not asks_for_retries(definition.options):
+            meta[META_RETRIES] = True
+        job = enqueue.JobBuilder(definition, replace(options, meta=meta), now).make((), arguments)
 
         @cache  # The signal's receivers and the caller get the same object.
         def result(job_id: int) -> AnyResult:

@@ -30,6 +30,7 @@ from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskContext, task_signals, to_json
 from django_belay.tasks_backend._result import build_task_result, to_task_status, update_result, worker_id
+from django_belay.tasks_backend._retries import make_errors_final
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.durable_run import DurableRun
@@ -100,6 +101,7 @@ def _run(
     _current_result.set(result)
     for signal in task_signals("task_started"):
         signal.send_robust(sender=get_sender(result.backend), task_result=result)
+    make_errors_final(job_run.run, job_run.services.options.max_attempts)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
     try:
         if job_run.run.definition.uses_worker_loop:

@@ -360,7 +360,7 @@ def test_using_accepts_job_options() -> None:
     [handle] = _handles(task_object.enqueue())
     row = handle.job
     assert (row.max_attempts, row.unique_key, row.budget_usd_micros) == (3, "k", 500_000)
-    assert row.meta == {"team": "search", "task_backend": "default"}
+    assert row.meta == {"team": "search", "task_backend": "default", "task_retries": True}
     assert hash(task_object) != 0
 
 
@@ -468,7 +468,7 @@ def test_failed_result(no_retries: None, task_object: Any, error: type) -> None:
 
 
 def test_task_awaiting_retry_is_ready(belay_clock: SimClock) -> None:
-    result = run(tasks.attempt, 1)
+    result = run(tasks.attempt.using(max_attempts=2), 1)
     assert result.status == TaskResultStatus.READY
     assert (result.attempts, len(result.errors)) == (1, 1)
     assert tasks.attempt.get_result(result.id).task.run_after is None  # Backoff is not reported as run_after.
@@ -485,7 +485,7 @@ def test_task_awaiting_retry_is_ready(belay_clock: SimClock) -> None:
 
 def test_worker_id_is_recorded_per_attempt(belay_clock: SimClock) -> None:
     with override_belay(NODE_NAME="first"):
-        result = run(tasks.attempt, 1)
+        result = run(tasks.attempt.using(max_attempts=2), 1)
     belay_clock.advance(10)
     with override_belay(NODE_NAME="second"):
         drain()
@@ -712,7 +712,7 @@ def test_signals_on_failure(no_retries: None, sent: list[Any]) -> None:
 
 
 def test_signals_on_retry(sent: list[Any]) -> None:
-    tasks.attempt.enqueue(1)
+    tasks.attempt.using(max_attempts=2).enqueue(1)
     drain(with_scheduled=True)
     assert [name for name, *_ in sent] == ["enqueued", "started", "started", "finished"]
     assert sent[-1][2].attempts == 2

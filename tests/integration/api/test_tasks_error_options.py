@@ -1,4 +1,4 @@
-"""``retry_on`` and ``give_up_on`` in the ``OPTIONS`` of ``BelayBackend``."""
+"""Which errors of a Django task are retried."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_task
 
 from django_belay import client
 from django_belay.checks import check_belay
+from django_belay.exceptions import RetryAfter
 from django_belay.registry import registry
 from django_belay.tasks_backend import BelayBackend, _run
 from django_belay.testing import drain
+from tests.integration import manual_worker
 from tests.integration.api.tasks_backend_helpers import BACKEND, takes_extras
 
 if django.VERSION >= (6, 0):
@@ -61,7 +63,10 @@ def run(failing: Any, *paths: str) -> list[str]:
 @pytest.mark.parametrize(
     ("options", "states"),
     [
-        ({}, ["ready", "ready", "ready"]),
+        ({}, ["failed", "failed", "failed"]),
+        ({"timeout": 60}, ["failed", "failed", "failed"]),
+        ({"max_attempts": 20}, ["ready", "ready", "ready"]),
+        ({"backoff": [60]}, ["ready", "ready", "ready"]),
         ({"give_up_on": NO_OBJECT}, ["failed", "failed", "ready"]),
         ({"give_up_on": ObjectDoesNotExist}, ["failed", "failed", "ready"]),
         ({"give_up_on": [NO_USER, KeyError]}, ["failed", "ready", "failed"]),
@@ -74,6 +79,36 @@ def test_options_decide_which_errors_are_retried(
 ) -> None:
     assert run(define(options), NO_USER, NO_GROUP, "builtins.KeyError") == states
     assert not [message for message in check_belay() if message.id == "belay.E013"]
+
+
+@pytest.mark.parametrize("attempts", [3, 20])
+def test_call_asks_for_retries(define, attempts):
+    failing = define({})
+    assert run(failing.using(max_attempts=attempts), NO_USER) == ["ready"]
+    assert run(failing, NO_USER) == ["failed"]
+
+
+@pytest.mark.parametrize(("options", "state"), [({}, "failed"), ({"max_attempts": 3}, "ready")])
+def test_task_that_is_enqueued_by_its_kind(define, options, state):
+    handle = client.enqueue_job(define({}).module_path, {"args": [NO_USER]}, **options)
+    drain()
+    assert handle.refresh().state == state
+
+
+def ask_to_wait() -> None:
+    raise RetryAfter(60)
+
+
+def test_task_runs_again_after_retry_after_and_a_crash(belay_clock, define):
+    define({})
+    handle = client.get(int(task(ask_to_wait).enqueue().id))
+    manual_worker.claim()
+    for attempt in (2, 3):
+        for _ in ("to expire the lease", "to end the backoff"):
+            if handle.refresh().job.attempt < attempt:
+                belay_clock.advance(3600)
+                drain()
+        assert (handle.refresh().state, handle.job.attempt) == ("ready", attempt)
 
 
 @takes_extras
