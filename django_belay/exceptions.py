@@ -408,4 +408,4 @@ class LeaseLost(Interrupt):
 
 
 class Shutdown(Interrupt):
-    """Stops an attempt because the worker is shutting down. The job is released to run again."""
+    """Stops an attempt because the worker is shutting down. The job runs again, unless it has ``max_attempts=1``."""

@@ -33,6 +33,11 @@ class ChunkRun(Run):
     def leases(self) -> list[Lease]:
         return [member.lease for member in self.members]
 
+    def begin(self) -> None:
+        super().begin()
+        for member in self.members:
+            member.has_begun = True
+
     def interrupt_member(self, lease: LeaseKey, reason: Interruption) -> None:
         """Interrupt one job, and stop the call once all of its jobs have been interrupted."""
         for member in self.members:

@@ -51,6 +51,7 @@ class Interruptible:
 
     Attributes:
         pending: The reason why the run was interrupted.
+        has_begun: Whether control has passed to the job's code.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         timed_steps: The run of the outermost step with a timeout in each thread, by thread ID.
@@ -61,6 +62,7 @@ class Interruptible:
         "_process_id",
         "_sent",
         "_thread_id",
+        "has_begun",
         "has_ended",
         "in_user_code",
         "is_abandoned",
@@ -76,7 +78,7 @@ class Interruptible:
         self.in_user_code = False
         self.pending: Interruption | None = None
         self._sent = False
-        self.has_ended = self.is_abandoned = False
+        self.has_begun = self.has_ended = self.is_abandoned = False
         self.resources: dict[object, Resource] = {}
         self.timed_steps: dict[int, Self] = {}
 
@@ -103,6 +105,7 @@ class Interruptible:
         """Bind the run to the calling thread and enter job code."""
         self._thread_id = threading.get_ident()
         self.enter_user_code()
+        self.has_begun = True
 
     def enter_user_code(self) -> None:
         """Allow interrupts to be delivered immediately, or raise the pending interrupt."""

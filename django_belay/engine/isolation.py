@@ -49,6 +49,7 @@ class IsolatedRun(Run):
         """Connect the run to its process and forward any pending interrupt."""
         with self._lock:
             self._send, self._kill = send, kill
+            self.has_begun = True  # If the process reports an outcome, it knows better.
         if self.pending is not None:
             self.interrupt(self.pending)
 

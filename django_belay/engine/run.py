@@ -135,6 +135,7 @@ class Run(Interruptible):
     __slots__ = (
         "_pauses",
         "_waited",
+        "_was_waiting",
         "cancel_reason",
         "cancel_stage",
         "charged_at",
@@ -176,7 +177,7 @@ class Run(Interruptible):
         self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0
         self.log: RunLog | None = None
-        self.keeps_process = self.expects_result = False
+        self.keeps_process = self.expects_result = self._was_waiting = False
         self.observer: RunObserver | None = None
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
@@ -219,6 +220,15 @@ class Run(Interruptible):
         self._waited = (self.waited_s, time.monotonic() if is_paused else None)
         if self.observer:
             self.observer.note_paused(is_paused)
+
+    def note_shutdown(self) -> None:
+        """Note whether the run is only waiting, before a shutdown unwinds its waits."""
+        self._was_waiting = self._waited[1] is not None and not self.running_steps
+
+    @property
+    def is_midway(self) -> bool:
+        """Whether a shutdown has found the job's code at work, rather than waiting or not yet started."""
+        return self.has_begun and not self._was_waiting
 
     def restart_timeout(self) -> None:
         """Give the job its whole timeout again, as a new run would."""
@@ -263,7 +273,7 @@ class AsyncRun(Run):
         """Enter job code, or raise the pending interrupt. Call this in the event loop."""
         with self._lock:
             self.check()
-            self.in_user_code = True
+            self.in_user_code = self.has_begun = True
 
     def leave(self) -> None:
         """Leave job code, so that cancellations no longer affect the task. Call this in the event loop."""

@@ -532,6 +532,20 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_kept_failures.py::test_descendants_are_kept_with_a_problem",
     ),
     Protection(
+        "shutdown: a job with one attempt does not start again",
+        "engine/endings/shutdown.py",
+        "if not run.is_midway or",
+        "if True or",
+        "tests/behaviour/engine/test_shutdown.py::test_job_with_one_attempt_fails_also_after_an_operators_retry",
+    ),
+    Protection(
+        "tasks: an exception is final",
+        "tasks_backend/_retries.py",
+        "retry_on=())",
+        "retry_on=None)",
+        "tests/integration/api/test_tasks_error_options.py::test_call_asks_for_retries",
+    ),
+    Protection(
         "groups: an undone parent is kept",
         "records/retention.py",
         "if job.is_undone_parent:",

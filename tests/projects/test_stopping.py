@@ -338,3 +338,59 @@ def test_cancelled_error_after_a_timeout_is_recorded_as_the_timeout(project):
     errors = project.sql("SELECT errors->0->>'type', errors->0->>'location' FROM belay_jobs ORDER BY id")
     assert [kind for kind, _ in errors] == ["django_belay.exceptions.Timeout"] * 3
     assert [location.split()[-1] for _, location in errors] == [*["raise_cancelled_error"] * 2, "coroutine"]
+
+
+@both_storages
+def test_shutdown_ends_jobs_with_one_attempt_only_if_their_code_is_at_work(project):
+    body = """
+        import socket
+        from django_belay import step
+
+        def body(name, how, attempt):
+            note(name)
+            if how == "blocked":  # No exception reaches it.
+                ours, silent = socket.socketpair()
+                ours.recv(1)
+            wait_for("never")
+
+        @step(max_attempts=2, backoff=[20], wait_in_place=30)
+        def flaky():
+            note("flaky")
+            raise ConnectionError
+
+        @job(max_attempts=1)
+        def backs_off():
+            flaky()
+
+        @step
+        def refund():
+            note("refund")
+
+        @step(undo=refund)
+        def charge():
+            pass
+
+        @job(max_attempts=1)
+        def order():
+            charge()
+            body("order", "loop", 1)
+
+        @job(max_attempts=2)
+        def repeatable():
+            body("repeatable", "loop", 1)
+    """
+    create(project, body, {"max_attempts": 1}, SHUTDOWN_GRACE=0)
+    project.python("enqueue_all('loop'); backs_off.enqueue(); order.enqueue(); repeatable.enqueue()")
+    worker = project.start_worker()
+    project.until(lambda: len(project.notes()) == 7)
+    project.python("enqueue_all('blocked')")
+    project.until(lambda: len(project.notes()) == 11)
+    worker.terminate()
+    assert worker.wait(60) == 0
+
+    states = {(one["kind"].removeprefix("shop."), one["state"]) for one in project.jobs()}
+    failed = {(kind, "failed") for kind in ("plain", "awaited", "isolated", "chunked")}
+    assert states == failed | {("backs_off", "ready"), ("order", "paused"), ("repeatable", "ready")}, (
+        project.log()
+    )
+    assert "refund" not in project.notes()

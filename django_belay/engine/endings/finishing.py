@@ -27,11 +27,12 @@ from django_belay.contract.outcome import (
     Retried,
     Succeeded,
 )
+from django_belay.engine.endings import shutdown
 from django_belay.engine.endings.acks import build_ack, build_engine_failure, conclude
 from django_belay.engine.endings.decision import Ending
 from django_belay.engine.endings.exits import is_successful_exit
 from django_belay.engine.endings.leftovers import release_thread
-from django_belay.engine.endings.outcomes import is_expected, pop_retry_time
+from django_belay.engine.endings.outcomes import is_expected, pop_retry_time, primary_exception
 from django_belay.engine.hooks import StoredOutcome
 from django_belay.engine.limits.debits import refund_unstarted
 from django_belay.engine.run import Decline, Interrupted, Run
@@ -189,6 +190,8 @@ class Finisher:
         if result.error is not None:
             # An exception that has been replaced would keep the job's variables in a reference cycle.
             result.ending = result.ending.with_error(result.error)
+            if isinstance(primary_exception(result.error), Shutdown):
+                result.ending = shutdown.find_ending(result.run, self._services) or result.ending
             ack = self._conclude(result.run, result.ending, result.error)
         outcome = ack.outcome if ack else None
         self._services.rollups.count_run(result.run, outcome, duration_s)

@@ -301,7 +301,9 @@ def is_crash_suspect(job: Job) -> bool:
     if not job.errors or not isinstance(job.errors, list):
         return False
     losses: int = sum(
-        isinstance(entry, dict) and entry.get("error") == "lease_expired" for entry in job.errors
+        # Only a shutdown adds a detail.
+        isinstance(entry, dict) and entry.get("error") == "lease_expired" and "detail" not in entry
+        for entry in job.errors
     )
     return losses >= (1 if job.attempt >= job.max_attempts else 2)
 

@@ -67,6 +67,7 @@ class JobControl:
                 return
             run.cancel_reason = cancel_reason
         if reason is Shutdown:
+            run.note_shutdown()
             # Stop writing, because a released job can start on another worker immediately.
             self._services.gate.close(GATE_S)
         run.interrupt(reason)

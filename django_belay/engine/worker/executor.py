@@ -10,7 +10,8 @@ from queue import SimpleQueue
 from django_belay.contract.job import LeaseKey
 from django_belay.contract.outcome import Failed
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.endings.acks import build_engine_failure
+from django_belay.engine.endings import shutdown
+from django_belay.engine.endings.acks import build_engine_failure, conclude
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.interruptible import Interruption
 from django_belay.engine.isolated.executor import IsolatedExecutor
@@ -149,6 +150,18 @@ class Executor:
                 chunk.interrupt_member(lease, reason)
                 if chunk.is_interrupted:
                     self._watchdog.add(chunk, RESEND_S)
+
+    def end_unreleasable(self) -> list[Ack]:
+        """Return the acks of the jobs whose code has not stopped for a shutdown, and that must not start again."""
+        acks = []
+        for run in self.active():
+            for member in run.members if isinstance(run, ChunkRun | DecidedRun) else [run]:
+                ending = shutdown.find_ending(member, self._services)
+                if ending and (ack := conclude(member, ending, self._services)):
+                    message = "Job %s (%s) was interrupted by the shutdown, and has no other attempt."
+                    worker_log.error(message, member.job.id, member.job.kind)
+                    acks.append(ack)
+        return acks
 
     def stop_threads(self) -> None:
         """Make each thread exit as soon as it is idle."""

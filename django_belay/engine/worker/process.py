@@ -365,6 +365,8 @@ class WorkerProcess:
         jobs_finished = self._wait_for_jobs()
         if not jobs_finished:
             self._logs.write_soon()
+            for run in self.executor.active():
+                run.note_shutdown()
             self._services.gate.close(CLEANUP_S)
             for run in self.executor.active():
                 run.interrupt(Shutdown)
@@ -418,8 +420,9 @@ class WorkerProcess:
     def _release_jobs(self) -> None:
         """Release unfinished jobs without consuming an attempt, and make a last try at the delayed acks."""
         self._wait(lambda: not self.acks.pending, CLEANUP_S)
-        acks = self.acks.unwritten()
-        finished = {ack.lease.key for ack in acks}
+        # In this order, a run that ends meanwhile keeps its own outcome.
+        finished = {ack.lease.key: ack for ack in (*self.executor.end_unreleasable(), *self.acks.unwritten())}
+        acks = list(finished.values())
         leases = [lease for lease in self.leases.all() if lease.key not in finished]
         storage = self._services.storage
         if leases and self._write_at_shutdown(storage.release, leases, "release"):
