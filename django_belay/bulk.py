@@ -5,9 +5,9 @@ for result in bulk.retry(bulk.where(states=["failed"], kind="shop.send_receipt")
     print(result.job_id, result.state, result.reason)
 ```
 
-Each operation is a generator that yields a ``Controlled`` for each job, newest first, for at most ``limit``
-matching jobs. Nothing happens until you iterate. Changes are committed in batches, so an interrupted
-operation keeps its progress, and iterating inside ``atomic()`` raises ``ConfigurationError``.
+Each operation changes at most ``limit`` matching jobs, and returns a ``Controlled`` for each, newest first.
+Changes are committed in batches, so an interrupted operation keeps its progress, and a call inside
+``atomic()`` raises ``ConfigurationError``.
 
 Jobs in a state that the operation cannot change are omitted, unless the filter specifies ``ids`` or
 ``states``. Each operation has an async variant with an ``a`` prefix, such as ``aretry()``. A job that has
@@ -27,7 +27,7 @@ from itertools import islice
 from typing import Any
 
 from django_belay._api import control
-from django_belay._api.async_wrappers import make_async, make_async_iterator
+from django_belay._api.async_wrappers import make_async
 from django_belay.client import check_filter
 from django_belay.contract.actions import (
     Action,
@@ -99,14 +99,13 @@ def retry(
     force: bool = False,
     after_compensations: bool = False,
     limit: int | None = None,
-) -> Iterator[Controlled]:
+) -> list[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
 
     ``budget``, ``force`` and ``after_compensations`` apply to each job. See ``client.retry()``.
     """
-    yield from apply(
-        Retry.with_budget(budget, force=force, after_compensations=after_compensations), jobs, limit=limit
-    )
+    action = Retry.with_budget(budget, force=force, after_compensations=after_compensations)
+    return list(apply(action, jobs, limit=limit))
 
 
 def cancel(
@@ -116,41 +115,41 @@ def cancel(
     tree: bool = False,
     interrupt: bool = False,
     limit: int | None = None,
-) -> Iterator[Controlled]:
+) -> list[Controlled]:
     """Cancel unfinished jobs. See ``client.cancel()`` for ``reason``, ``tree`` and ``interrupt``."""
-    yield from apply(Cancel(reason=reason, tree=tree, interrupt=interrupt), jobs, limit=limit)
+    return list(apply(Cancel(reason=reason, tree=tree, interrupt=interrupt), jobs, limit=limit))
 
 
-def reschedule(jobs: JobFilter, at: datetime | Duration, *, limit: int | None = None) -> Iterator[Controlled]:
+def reschedule(jobs: JobFilter, at: datetime | Duration, *, limit: int | None = None) -> list[Controlled]:
     """Change when ready jobs run or awaiting jobs time out. See ``client.reschedule()``."""
-    yield from apply(Reschedule(ready_at=control.resolve_timestamp(at)), jobs, limit=limit)
+    return list(apply(Reschedule(ready_at=control.resolve_timestamp(at)), jobs, limit=limit))
 
 
 def move(
     jobs: JobFilter, *, queue: str | None = None, priority: int | None = None, limit: int | None = None
-) -> Iterator[Controlled]:
+) -> list[Controlled]:
     """Change the queue or priority of unfinished jobs that are not running."""
-    yield from apply(Move(queue=queue, priority=priority), jobs, limit=limit)
+    return list(apply(Move(queue=queue, priority=priority), jobs, limit=limit))
 
 
-def freeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+def freeze(jobs: JobFilter, *, limit: int | None = None) -> list[Controlled]:
     """Prevent ready and awaiting jobs from running until they are unfrozen."""
-    yield from apply(Freeze(), jobs, limit=limit)
+    return list(apply(Freeze(), jobs, limit=limit))
 
 
-def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> list[Controlled]:
     """Allow frozen jobs to run again."""
-    yield from apply(Unfreeze(), jobs, limit=limit)
+    return list(apply(Unfreeze(), jobs, limit=limit))
 
 
-def dismiss(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+def dismiss(jobs: JobFilter, *, limit: int | None = None) -> list[Controlled]:
     """Stop reporting failed jobs as problems. See ``client.dismiss()``."""
-    yield from apply(Dismiss(), jobs, limit=limit)
+    return list(apply(Dismiss(), jobs, limit=limit))
 
 
-def erase_payload(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+def erase_payload(jobs: JobFilter, *, limit: int | None = None) -> list[Controlled]:
     """Erase the application data of finished jobs. See ``client.erase_payload()``."""
-    yield from apply(Erase(), jobs, limit=limit)
+    return list(apply(Erase(), jobs, limit=limit))
 
 
 def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int | None = None) -> int:
@@ -162,7 +161,7 @@ def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int
 
 
 def apply(action: Action, jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Validate an action and apply it to the matching jobs. This function is not public."""
+    """Validate an action and apply it to the matching jobs, a batch at a time as the caller iterates. Not public."""
     action = action.clean()
     # A plain list of IDs needs no query, unless there is a limit, which counts only jobs that exist.
     given = jobs.ids if limit is None and jobs == JobFilter(ids=jobs.ids) else None
@@ -238,11 +237,11 @@ def _reject_transaction() -> None:
 
 
 acount = make_async(count)
-acancel = make_async_iterator(cancel, batch=BATCH)
-adismiss = make_async_iterator(dismiss, batch=BATCH)
-aerase_payload = make_async_iterator(erase_payload, batch=BATCH)
-afreeze = make_async_iterator(freeze, batch=BATCH)
-amove = make_async_iterator(move, batch=BATCH)
-areschedule = make_async_iterator(reschedule, batch=BATCH)
-aretry = make_async_iterator(retry, batch=BATCH)
-aunfreeze = make_async_iterator(unfreeze, batch=BATCH)
+acancel = make_async(cancel)
+adismiss = make_async(dismiss)
+aerase_payload = make_async(erase_payload)
+afreeze = make_async(freeze)
+amove = make_async(move)
+areschedule = make_async(reschedule)
+aretry = make_async(retry)
+aunfreeze = make_async(unfreeze)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from functools import wraps
-from itertools import islice
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
@@ -33,20 +32,6 @@ def make_async_method(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any,
         return result
 
     return make_async(call)
-
-
-def make_async_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Callable[P, AsyncIterator[T]]:
-    """Return an async generator function that fetches ``batch`` items from ``function`` per thread switch."""
-
-    @wraps(function)
-    async def call(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        iterator = function(*args, **kwargs)
-        while items := await sync_to_async(lambda: list(islice(iterator, batch)))():
-            for item in items:
-                yield item
-
-    _set_name_and_doc(call, function)
-    return call
 
 
 def _set_name_and_doc(call: Callable[..., Any], function: Callable[..., Any]) -> None:

@@ -43,10 +43,10 @@ def test_client_has_a_function(action: type[Action]) -> None:
     assert_applies(action, lambda pk: getattr(client, action.name)(pk, **ARGUMENTS.get(action.name, {})))
 
 
-def test_bulk_has_a_function(action: type[Action]) -> None:
+def test_bulk_has_a_function_that_acts_even_if_its_result_is_unused(action: type[Action]) -> None:
     assert action.name in bulk.__all__
     function = getattr(bulk, action.name)
-    assert_applies(action, lambda pk: list(function(bulk.where(ids=[pk]), **ARGUMENTS.get(action.name, {}))))
+    assert_applies(action, lambda pk: function(bulk.where(ids=[pk]), **ARGUMENTS.get(action.name, {})))
 
 
 def test_command_has_a_subcommand(action: type[Action]) -> None:

@@ -148,11 +148,17 @@ def test_bulk_operation_processes_all_batches() -> None:
 def test_interrupted_bulk_operation_can_be_resumed() -> None:
     jobs.echo.enqueue_many([{"value": n} for n in range(6)])
     where = bulk.where(states=["ready"])
-    results = bulk.freeze(where)
-    next(results)
-    results.close()
+    run = bulk.control.run
+
+    def run_once(action: Any, ids: list[int]) -> Any:
+        if client.list_jobs(states=["paused"]):
+            raise KeyboardInterrupt
+        return run(action, ids)
+
+    with mock.patch.object(bulk.control, "run", run_once), pytest.raises(KeyboardInterrupt):
+        bulk.freeze(where)
     assert len(client.list_jobs(states=["paused"])) == 2
-    assert len(list(bulk.freeze(where))) == 4
+    assert len(bulk.freeze(where)) == 4
 
 
 def test_bulk_limit_and_explicit_states() -> None:
@@ -229,7 +235,7 @@ def test_empty_or_invalid_filter_is_rejected() -> None:
 def test_bulk_operation_in_transaction_is_rejected() -> None:
     for where in (bulk.where(states=["ready"]), bulk.where(ids=[2**40])):
         with transaction.atomic(), pytest.raises(ConfigurationError, match="atomic"):
-            list(bulk.freeze(where))
+            bulk.freeze(where)
 
 
 def command(*args: Any) -> Any:
@@ -288,7 +294,7 @@ def test_async_bulk_operations() -> None:
 
     async def main() -> tuple[int, list[int]]:
         where = bulk.where(kind=jobs.echo.kind)
-        frozen = [result.job_id async for result in bulk.afreeze(where, limit=2)]
+        frozen = [result.job_id for result in await bulk.afreeze(where, limit=2)]
         return await bulk.acount(where, frozenset({"paused"})), frozen
 
     count, frozen = async_to_sync(main)()
