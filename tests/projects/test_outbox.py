@@ -877,3 +877,17 @@ def test_drain_emulates_autocommit(site):
     with open(site.path / "settings.py", "a") as settings:
         settings.write('\nINSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n')
     assert "Ran 2 tests" in site.manage("test", "--noinput").stderr
+
+
+@all_databases
+def test_jobs_wait_for_a_decision_if_the_database_is_replaced(site):
+    site.python("say.enqueue('old')")
+    with owner_away(site):
+        site.python("query('DROP TABLE belay_outbox')")
+        site.manage("migrate")  # The new outbox has another identity, as that of a new database does.
+        site.python("say.enqueue('new')")
+    assert "adopt --discard-jobs" in site.work()
+    assert site.notes() == ["new"]
+    site.manage("belay_journal", "adopt", "--keep-jobs")
+    site.work()
+    assert site.notes() == ["new", "old"]

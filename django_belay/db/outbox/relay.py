@@ -21,7 +21,6 @@ from typing import Final
 from django.db import connections
 
 from django_belay import conf
-from django_belay.db.database_tie import database_tie
 from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported, set_identity
 from django_belay.storage.base.writes import RecordStep
 from django_belay.storage.journal.store.outbox import OutboxRow
@@ -56,9 +55,9 @@ def deliver(
             return None
 
     delivered = _select_chains(cursors, chain, head)
-    # The default journal has only one database. If it knows another, this one has lost all earlier rows.
+    # A journal has only one database. If it knows another, this one has lost all earlier rows.
     # Starting after 1 instead of 0 makes the journal treat the first row as one that follows a restore.
-    is_other_database = bool(cursors) and not delivered and database_tie() is not None
+    is_other_database = bool(cursors) and not delivered
     start = 1 if is_other_database else 0
     own_cursor = delivered.pop(chain, start)
 
