@@ -334,18 +334,21 @@ def test_queue_that_a_receiver_adds_is_served(project, flags):
     assert summary(project) == [("retry_once", "succeeded", 2)]
 
 
-def test_unsupported_command_raises_only_if_it_needs_a_reply(project):
+def test_unsupported_command_raises(project):
     create(project)
     code = """
         from unittest import TestCase
 
-        with TestCase().assertLogs("django_belay.client", "WARNING") as logs:
-            print(app.control.broadcast("forget_prices"), app.control.rate_limit("shop.tasks.add", "1/s"))
-        print(*(record.args[0] for record in logs.records))
-        with TestCase().assertRaises(NotImplementedError):
-            app.control.broadcast("forget_prices", reply=True)
+        for send in (
+            lambda: app.control.cancel_consumer("celery"),
+            lambda: app.control.broadcast("forget_prices"),
+            lambda: app.control.broadcast("forget_prices", reply=True),
+        ):
+            with TestCase().assertRaises(NotImplementedError) as raised:
+                send()
+            print(str(raised.exception).split("'")[1])
     """
-    assert call(project, code).splitlines() == ["None None", "forget_prices rate_limit"]
+    assert call(project, code).split() == ["cancel_consumer", "forget_prices", "forget_prices"]
 
 
 def test_slow_fork_costs_no_attempt(project):

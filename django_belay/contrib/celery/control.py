@@ -56,7 +56,7 @@ class ControlMixin:
             # A Celery worker that empties the broker after the switch sends "hello" when it starts.
             if command == "hello" or (is_partial and reply):
                 return send(destination=destination, limit=limit)
-            if reply:
+            if not is_partial:
                 raise NotImplementedError(
                     f"The Celery bridge does not support the remote control command {command!r}. "
                     "Use the admin, belay_stats or belay_queue instead."
@@ -65,7 +65,7 @@ class ControlMixin:
                 "The remote control command %r was not delivered to belay_worker, which does not support it.",
                 command,
             )
-            return send(destination=destination, limit=limit) if is_partial else None
+            return send(destination=destination, limit=limit)
         values = {**(arguments or {}), **options}
         revoked = self._revoke(command, values) if is_revoke else None
         replies: list[dict[str, Any]] = []
