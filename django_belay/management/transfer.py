@@ -13,10 +13,12 @@ from typing import Final
 from django.db.transaction import atomic, set_rollback
 
 from django_belay import conf
+from django_belay._api import discovery
 from django_belay.db import storage_for_client
 from django_belay.exceptions import JournalLocked
 from django_belay.management.journal_access import release_idle_owner
 from django_belay.management.transfer_rules import KeyOrders
+from django_belay.registry import registry
 from django_belay.storage import transfer_file
 from django_belay.storage.transfer import Row, Transferable
 from django_belay.storage.transfer_file import Progress, TransferError
@@ -57,6 +59,8 @@ def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
         now, orders = conf.clock().now(), KeyOrders(to_journal=is_journal)
         for table, rows in _batches(path):
             try:
+                if is_journal and table == "crons":
+                    conflicts += _pause_external(rows)
                 conflicts += target.load(table, rows, now=now)
                 orders.note(table, rows)
             except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -78,6 +82,20 @@ def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
             target.load("steps", batch, now=now)
     sys.stderr.writelines(f"{conflict}\n" for conflict in conflicts)
     return {**counts, "conflicts": len(conflicts)} if conflicts else counts
+
+
+def _pause_external(crons: list[Row]) -> list[str]:
+    """Pause the schedules that only another SDK can enqueue, and describe them. On a journal, workers would fire them."""
+    foreign = [row for row in crons if row.get("foreign") and not row["paused"]]
+    if foreign:
+        discovery.import_request_code(runs_jobs=False)
+    external = [row for row in foreign if row["kind"] not in registry]
+    for row in external:
+        row["paused"] = True
+    return [
+        f"Schedule {row['name']!r} was paused, because only the SDK that stored it knows its job's options."
+        for row in external
+    ]
 
 
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:

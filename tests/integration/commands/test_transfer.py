@@ -92,21 +92,23 @@ def _milliseconds(text: str | None, name: str) -> str | None:
     return at.replace(microsecond=at.microsecond // 1000 * 1000).isoformat()
 
 
-def test_round_trip_keeps_a_schedule_external(
-    caplog: pytest.LogCaptureFixture, tmp_path: Path, use_journal: Callable[[], Any]
+def test_external_schedule_is_paused_on_a_journal_and_stays_external(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, use_journal: Callable[[], Any]
 ) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
-            "INSERT INTO belay_crons (name, expression, worker) VALUES ('c', '@daily', 'App.Mail')"
+            "INSERT INTO belay_crons (name, expression, worker) VALUES ('c', '@daily', 'App.Mail'), ('ours', '@daily', %s)",
+            [jobs.echo.kind],
         )
     transfer("export", str(tmp_path / "first"))
     with use_journal():
         transfer("import", str(tmp_path / "first"))
-        assert "Schedule 'c' was stored by another SDK" in caplog.text
+        assert "Schedule 'c' was paused" in capsys.readouterr().err
         transfer("export", str(tmp_path / "second"))
     empty_tables()
     transfer("import", str(tmp_path / "second"))
     assert schedules.get("c").is_external
+    assert (schedules.get("c").paused, schedules.get("ours").paused) == (True, False)
 
 
 def test_round_trip_preserves_all_rows(tmp_path: Path, use_journal: Callable[[], Any]) -> None:

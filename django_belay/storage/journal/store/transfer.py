@@ -19,7 +19,6 @@ from django_belay.storage.transfer import (
     job_to_row,
     parse_timestamp,
 )
-from django_belay.utils.log import get_logger
 
 from . import transitions
 from .memory import rate_key
@@ -114,13 +113,6 @@ class JournalRows:
 
 def _import_row(table: str, txn: Transaction, row: Row) -> None:
     """Import one row into an extension table."""
-    if table == "crons" and row.get("foreign") and not row["paused"]:
-        get_logger("django_belay.journal").warning(
-            "Schedule %r was stored by another SDK. Pause or delete it unless this project registers "
-            "kind %r, or workers will enqueue it without that SDK's options and encryption.",
-            row["name"],
-            row["kind"],
-        )
     stored = _to_stored(table, row)
     key = _key(table, stored)
     if table in _KEYED_BY_NAME:
