@@ -12,7 +12,6 @@ from django_belay import conf
 from django_belay._api import control, results
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_enqueued
-from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
 from django_belay.contract.lazy import resolve_lazy
@@ -23,6 +22,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.engine.enqueueing.keys import keep_former_keys, list_versions
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration
+from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base.continuations import find_job
@@ -95,8 +95,14 @@ class Receipt:
             return reply
         if job is None or job.state == "succeeded":
             raise NoRecipient("The job finished without replying to the message.")
-        raise job_error(
-            job.id, job.kind, job.state, job.errors, attempt=job.attempt, max_attempts=job.max_attempts
+        raise read_job_error(
+            job.id,
+            job.kind,
+            job.state,
+            job.errors,
+            conf.get().encryption_keys,
+            attempt=job.attempt,
+            max_attempts=job.max_attempts,
         )
 
 

@@ -11,11 +11,11 @@ from typing import Any, TypeAlias, TypeVar
 
 from asgiref.sync import sync_to_async
 
+from django_belay import conf
 from django_belay._api.boundary import running
 from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
-from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
@@ -26,6 +26,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
 from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_seconds
+from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
 from django_belay.storage.base.continuations import follow, get_latest
@@ -203,8 +204,14 @@ def reject_wait_for_test_job(job_id: int) -> None:
 def _result_or_raise(job: Job) -> JSON:
     if job.state == "succeeded":
         return envelope.decode(job.result)
-    raise job_error(
-        job.id, job.kind, job.state, job.errors, attempt=job.attempt, max_attempts=job.max_attempts
+    raise read_job_error(
+        job.id,
+        job.kind,
+        job.state,
+        job.errors,
+        conf.get().encryption_keys,
+        attempt=job.attempt,
+        max_attempts=job.max_attempts,
     )
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
+from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.outcome import DIFFERENCE, iso
@@ -43,6 +45,7 @@ _MISMATCH: Final = "_belay_mismatch"
 _STEPS: Final = "_belay_steps"
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
+_CIPHERTEXT: Final = re.compile(r"[A-Za-z0-9+/=]{1,70000}")
 
 
 def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str, JSON]:
@@ -150,6 +153,9 @@ def job_error(
 
 def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:
     """Return a copy of an error entry that is valid for ``jsonb``, has secrets masked and is size-limited."""
+    if isinstance(encrypted := entry.get(ENCRYPTED_MARKER), str) and _CIPHERTEXT.fullmatch(encrypted):
+        others = {key: value for key, value in entry.items() if key != ENCRYPTED_MARKER}
+        return {**storable_entry(others), ENCRYPTED_MARKER: encrypted}  # Its texts were cleaned first.
     cleaned = {_clean_key(key): _clean_member(key, value) for key, value in entry.items()}
     if len(json.dumps(cleaned).encode()) <= ENTRY_BYTES:
         return cleaned

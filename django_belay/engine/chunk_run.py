@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine.interruptible import Interruption
 from django_belay.engine.run import Run
@@ -21,6 +22,11 @@ class ChunkRun(Run):
 
     def __init__(self, members: list[Run]) -> None:
         first = members[0]
+        if not first.definition.options.encrypted and any(is_encrypted(one.job.input) for one in members):
+            # The error or the log of any member may quote that input.
+            secret = replace(first.definition, options=replace(first.definition.options, encrypted=True))
+            for member in members:
+                member.definition = secret
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
         # If two members share an ID, the earlier one has lost its lease.

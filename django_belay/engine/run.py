@@ -11,6 +11,7 @@ from datetime import datetime
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol
 
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
@@ -298,3 +299,8 @@ class AsyncRun(Run):
 
     def _defer_interrupts(self) -> None:
         """Do nothing, because only ``leave()`` protects the task from interrupts."""
+
+
+def has_secrets(job: Job, definition: JobDefinition | None) -> bool:
+    """Return whether a job's errors and log must be encrypted, because they may quote an encrypted input."""
+    return is_encrypted(job.input) or (definition is not None and definition.options.encrypted)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django_belay import conf
 from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
 from django_belay.models import Job
 from django_belay.queries.blocked_jobs import is_mismatched
+from django_belay.records.encrypted_errors import decrypt_errors
 
 #: The errors that a retry repeats until the job's code matches its step history again.
 MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
@@ -30,6 +32,12 @@ def get_errors(job: Job) -> list[dict[str, Any]]:
         newest = errors[2 - MAX_ENTRIES :]
         errors = [errors[0], {OMITTED: len(errors) - len(newest) - 1}, *newest]
     return [entry if isinstance(entry, dict) else {"error": entry} for entry in errors]
+
+
+def reveal_errors(job: Any) -> None:
+    """Decrypt the ``errors`` and ``step_errors`` of an instance, for a report on that one job."""
+    keys = conf.get().encryption_keys
+    job.errors, job.step_errors = decrypt_errors(job.errors, keys), decrypt_errors(job.step_errors, keys)
 
 
 def is_backing_off(job: Job) -> bool:

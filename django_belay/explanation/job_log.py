@@ -8,7 +8,6 @@ from itertools import groupby
 from django.utils.translation import gettext as _
 
 from django_belay import conf
-from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.records.erasure import ERASED
 from django_belay.records.job_log import LogLine, Tail
@@ -25,8 +24,8 @@ def list_notes(tail: Tail, input: JSON, *, has_started: bool) -> list[str]:
     """Return the reasons why messages may be missing from the log of a job with this input."""
     if not tail.lines and not (conf.get().job_logs and has_started and input != ERASED):
         return []
-    if is_encrypted(input):
-        return [_("The logs of encrypted jobs are not stored.")]
+    if tail.lacks_key:
+        return [_("The log is encrypted with a key that is not available.")]
     notes = []
     if not tail.lines:
         notes.append(_("No messages."))

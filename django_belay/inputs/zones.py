@@ -86,7 +86,10 @@ def _convert(value: Any, convert: _Convert) -> Any:
     if issubclass(cls, (list, tuple, deque, set, frozenset)):
         is_set = issubclass(cls, (set, frozenset))
         items = _convert_all(sorted(value, key=_describe_member) if is_set else value, convert)
-        return value if items is None else getattr(cls, "_make", cls)(items)
+        if items is None:
+            return value
+        is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "__match_args__")
+        return cls(*items) if is_named_tuple else cls(items)
     return _convert_fields(value, convert) if is_model(cls) or is_dataclass(cls) else value
 
 

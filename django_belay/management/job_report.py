@@ -15,7 +15,7 @@ from django_belay.contract.names import is_reserved, job_scope
 from django_belay.contract.state import format_state
 from django_belay.db import storage_for_client
 from django_belay.explanation.advice import Advice
-from django_belay.explanation.errors import get_errors, get_last_error
+from django_belay.explanation.errors import get_errors, get_last_error, reveal_errors
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.states import get_display_state, get_urgency
 from django_belay.explanation.status import StatusSummary
@@ -34,6 +34,7 @@ MAX_SUMMARY = 300
 def format_report(row: JobRow, steps: Sequence[StepRecord], events: Sequence[Event]) -> Iterator[str]:
     """Yield the lines that describe a job, escaped for a terminal."""
     facts = JobFacts.of_row(row, has_steps=bool(steps), with_payloads=True)
+    reveal_errors(facts.job)
     status = StatusSummary(facts, Style())
     yield printable(f"Job {row.id} ({row.kind}): {format_state(facts.job.display_state)}")
     messages = status.get_messages()

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from datetime import UTC
 from typing import Any
 
+from django_belay import conf
 from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
 from django_belay.explanation.job_log import group_lines, list_notes
@@ -33,4 +34,4 @@ def log_as_json(job: Job) -> dict[str, Any]:
 
 def _read(job: Job) -> Tail:
     [payload] = storage_for_client().storage.get_logs([job.id])
-    return Tail.decode(payload)
+    return Tail.decode(payload, conf.get().encryption_keys)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from django_belay.contract.doom import DOOMED
+from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.error_entry import format_error_entry, list_entries
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import CANCEL_REQUESTED
@@ -69,6 +70,10 @@ def list_texts(errors: JSON) -> list[str]:
 
 def _erase_texts(entry: JSON) -> JSON:
     """Return an error entry without the texts that the job's own code may have worded."""
+    if isinstance(entry, dict) and ENCRYPTED_MARKER in entry:
+        return {key: value for key, value in entry.items() if key != ENCRYPTED_MARKER} | {
+            "error": ERASED_MARKER
+        }
     texts = _read_texts(entry)
     return entry | dict.fromkeys(texts, ERASED_MARKER) if texts else entry
 

@@ -8,7 +8,9 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final, NamedTuple
 
+from django_belay.contract.encryption import Key, decrypt_if_needed
 from django_belay.contract.job import JSON
+from django_belay.exceptions import BelayError
 
 MAX_LINES: Final = 500
 MAX_BYTES: Final = 65_536
@@ -60,10 +62,15 @@ class Tail(NamedTuple):
 
     lines: tuple[LogLine, ...] = ()
     is_truncated: bool = False
+    lacks_key: bool = False
 
     @classmethod
-    def decode(cls, payload: JSON) -> Tail:
-        """Read a signal's payload, ignoring anything malformed."""
+    def decode(cls, payload: JSON, keys: Sequence[Key] = ()) -> Tail:
+        """Read a signal's payload, ignoring anything malformed. That of an encrypted job needs its key."""
+        try:
+            payload = decrypt_if_needed(payload, keys)
+        except BelayError:
+            return cls(lacks_key=True)
         if not isinstance(payload, dict) or not isinstance(payload.get("lines"), list):
             return cls()
         lines = []

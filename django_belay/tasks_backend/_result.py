@@ -17,6 +17,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.state import State
 from django_belay.records.arguments import read_input
+from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
 
@@ -93,7 +94,7 @@ def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) ->
         args=args,
         kwargs=kwargs,
         backend=task.backend,
-        errors=list(_read_errors(job.errors)),
+        errors=list(_read_errors(decrypt_errors(job.errors, conf.get().encryption_keys))),
         worker_ids=_worker_ids(job, attempts),
     )
     if job.state == "succeeded":

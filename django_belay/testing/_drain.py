@@ -40,6 +40,7 @@ from django_belay.exceptions import (
     Unavailable,
 )
 from django_belay.queues import QueueInfo
+from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.reports import decode_reports
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 from django_belay.records.step_history import find_foreign_step
@@ -448,6 +449,7 @@ class _OffsetClock:
 
 def _error_from_entry(job: Job, entry: dict[str, Any]) -> JobFailed:
     """Return an exception for an attempt that failed without raising one, as with ``ctx.fail()``."""
+    [entry] = decrypt_errors([entry], conf.get().encryption_keys)
     return JobFailed(f"Job {job.id} ({job.kind}) failed: {entry.get('error')}", job_id=job.id, errors=[entry])
 
 

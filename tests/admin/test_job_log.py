@@ -79,10 +79,14 @@ def test_log_is_payload(viewer):
     assert "is low" not in show(handle.id) + get_page(reader, handle.id)
 
 
-def test_encrypted_job_and_its_cleanup_store_no_log():
+def test_encrypted_job_and_its_cleanup_store_encrypted_logs(settings):
     handle = job(kind="restock", encrypted=True)(restock).enqueue()
-    assert storage().get_logs(drain().job_ids) == [None, None]
-    assert "logs of encrypted jobs are not stored" in show(handle.id)
+    _, cleanup_id = job_ids = drain().job_ids
+    assert [list(payload) for payload in storage().get_logs(job_ids)] == [["$enc"], ["$enc"]]
+    assert "toner is low" in show(cleanup_id)
+    assert "ink is low" in get_page(user_with("view_job", "view_job_payload"), handle.id)
+    settings.BELAY = {**settings.BELAY, "ENCRYPTION_KEYS": [b"k" * 32]}
+    assert "encrypted with a key that is not available" in show(handle.id)
 
 
 def test_text_is_escaped():

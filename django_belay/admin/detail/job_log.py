@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django_belay import conf
 from django_belay._api.timezones import to_project_time
 from django_belay.admin.payload import sanitize
 from django_belay.explanation.job_log import group_lines, list_notes
@@ -14,7 +15,7 @@ _TONES = {"WARNING": "wait", "ERROR": "bad", "CRITICAL": "bad"}
 
 def build_log(job: Any) -> dict[str, Any]:
     """Return the context of ``job_log.html`` for a job that was loaded with its payloads."""
-    tail = Tail.decode(job.log)
+    tail = Tail.decode(job.log, conf.get().encryption_keys)
     return {
         "groups": [(sanitize(heading), list(map(_build_row, lines))) for heading, lines in group_lines(tail)],
         "notes": list_notes(tail, job.input, has_started=job.started_at is not None),

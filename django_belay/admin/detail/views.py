@@ -28,7 +28,7 @@ from django_belay.admin.urls import parse_digits
 from django_belay.contract.names import job_scope
 from django_belay.db import describe_absent_owner
 from django_belay.exceptions import BelayError, Unavailable
-from django_belay.explanation.errors import get_last_error
+from django_belay.explanation.errors import get_last_error, reveal_errors
 from django_belay.explanation.facts import JobFacts, get_running_storage, starts_with
 from django_belay.explanation.states import get_label, with_display_state
 from django_belay.explanation.status import StatusSummary
@@ -213,6 +213,8 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     else:
         queryset = queryset.defer("input", "meta")
     job: Job | None = queryset.filter(pk=job_id).first()
+    if job and with_payloads:
+        reveal_errors(job)
     return job
 
 

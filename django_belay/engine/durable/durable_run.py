@@ -28,9 +28,9 @@ from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
 from django_belay.engine.durable.concurrency.in_place import InPlace
 from django_belay.engine.durable.failures import Failure
+from django_belay.engine.durable.history.exception_records import store_exception
 from django_belay.engine.durable.history.raised_steps import mark_raised
 from django_belay.engine.durable.history.steps import Steps, StepSpec
-from django_belay.engine.durable.history.stored_exceptions import encode_exception
 from django_belay.engine.durable.suspension import Wait, build_suspension
 from django_belay.engine.durable.tasks import track_tasks
 from django_belay.engine.endings.decision import Ending, Resumption
@@ -375,7 +375,9 @@ class DurableRun:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
         if ERROR + sequence.path not in self.steps.history.steps:
             header = Header(parents=sequence.parents[:-1])
-            self.calls.deferred.add(ERROR + sequence.path, header, encode_exception(error))
+            self.calls.deferred.add(
+                ERROR + sequence.path, header, store_exception(error, self.run, self.services)
+            )
 
     async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from django_belay.contract import envelope
+from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.fence import is_lease_expired
 from django_belay.contract.job import Job, Lease, NewJob
@@ -31,16 +32,18 @@ from django_belay.engine.endings.accidents import Records, may_apply
 from django_belay.engine.endings.decision import Ending, Rules, decide
 from django_belay.engine.endings.on_failure import build_follow_ups, find_job
 from django_belay.engine.endings.outcomes import build_error_entry
-from django_belay.engine.run import Run
+from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import StorageError
 from django_belay.records.compensations import DECLARED, FREEZES_KEY
+from django_belay.records.encrypted_errors import encrypt_entry
 from django_belay.records.messages import link_to
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
 MISMATCH_DELAY = timedelta(minutes=1)
+_FAILURES = frozenset({Failed, Frozen, Retried})
 
 
 class Claim(NamedTuple):
@@ -54,15 +57,26 @@ class Claim(NamedTuple):
 def build_ack(
     claim: Run | Claim, outcome: Outcome, services: Services, successor: NewJob | None = None
 ) -> Ack:
-    """Return the ack that stores an outcome, with the jobs that follow from it. This does not block.
+    """Return the ack that stores an outcome, with the jobs that follow from it. Only an encryption key may block.
 
     Args:
         successor: The job that continues this one, if the outcome is ``Continued``.
     """
-    if type(outcome) is Failed:
-        job, error = claim.job, str(outcome.error.get("error", ""))
-        return Ack(claim.lease, outcome, build_follow_ups(services, job.id, job.kind, job.meta, error=error))
+    if type(outcome) in _FAILURES:
+        return _build_failure_ack(claim, outcome, services)  # type: ignore[arg-type]
     return Ack(claim.lease, outcome, (link_to(claim.job, successor),) if successor else ())
+
+
+def _build_failure_ack(claim: Run | Claim, outcome: Failed | Frozen | Retried, services: Services) -> Ack:
+    job, original = claim.job, outcome.error
+    if has_secrets(job, claim.definition):
+        outcome = replace(outcome, error=encrypt_entry(original, services.options.encryption_keys))
+    if type(outcome) is not Failed:
+        return Ack(claim.lease, outcome, ())
+    is_secret = ENCRYPTED_MARKER in outcome.error
+    error = str((original if is_secret else outcome.error).get("error", ""))
+    follow_ups = build_follow_ups(services, job.id, job.kind, job.meta, error=error, is_secret=is_secret)
+    return Ack(claim.lease, outcome, follow_ups)
 
 
 def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | None:

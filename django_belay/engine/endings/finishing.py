@@ -11,9 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay._compat.frames import drop_tracebacks
-from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
-from django_belay.contract.job import Job
 from django_belay.contract.outcome import (
     ACCIDENT,
     CANCEL_REQUESTED,
@@ -35,7 +33,7 @@ from django_belay.engine.endings.leftovers import release_thread
 from django_belay.engine.endings.outcomes import is_expected, pop_retry_time, primary_exception
 from django_belay.engine.hooks import StoredOutcome
 from django_belay.engine.limits.debits import refund_unstarted
-from django_belay.engine.run import Decline, Interrupted, Run
+from django_belay.engine.run import Decline, Interrupted, Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, lease_log, outcome_name, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
@@ -198,7 +196,7 @@ class Finisher:
         if isinstance(outcome, (Retried, Failed, Frozen)):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
         result.references = sys.getrefcount(result.error)
-        _log_outcome(job, outcome, duration_s, result.error, self._log_level)
+        _log_outcome(result.run, outcome, duration_s, result.error, self._log_level)
         if outcome is None:
             call_hook(self._hooks.lease_lost, job)
         return ack
@@ -245,8 +243,9 @@ def _replace_error(error: BaseException, replacement: BaseException) -> BaseExce
 
 
 def _log_outcome(
-    job: Job, outcome: Outcome | None, duration_s: float, error: BaseException | None, level: int
+    run: Run, outcome: Outcome | None, duration_s: float, error: BaseException | None, level: int
 ) -> None:
+    job = run.job
     if outcome is None:
         lease_log.warning(
             "Job %s (%s) lost its lease after %.3f s; discarding the outcome of this attempt.",
@@ -256,11 +255,11 @@ def _log_outcome(
             extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Failed and not is_expected(error):
-        is_secret = is_encrypted(job.input)
+        is_secret = has_secrets(job, run.definition)
         # ctx.fail() and an exceeded budget are not bugs, so a traceback would not help.
         is_deliberate = isinstance(error, Fail | BudgetStop)
         has_summary = is_secret or is_deliberate or is_successful_exit(error)
-        detail = f": {_summarize_error(job, outcome)}" if has_summary else "."
+        detail = f": {_summarize_error(run, outcome)}" if has_summary else "."
         worker_log.error(
             "Job %s (%s) failed on attempt %s after %.3f s%s%s",
             job.id,
@@ -281,7 +280,7 @@ def _log_outcome(
             job.id,
             job.kind,
             clean_text(str(outcome.error[DIFFERENCE]), max_bytes=300),
-            exc_info=None if is_encrypted(job.input) else error,
+            exc_info=None if has_secrets(job, run.definition) else error,
             extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Retried:
@@ -292,7 +291,7 @@ def _log_outcome(
             job.attempt,
             max(job.max_attempts, job.attempt + outcome.adds_attempt),
             f"{outcome.ready_at:%Y-%m-%d %H:%M:%S}Z",
-            _summarize_error(job, outcome),
+            _summarize_error(run, outcome),
             extra=job_log_fields(job, outcome, duration_s),
         )
     elif worker_log.isEnabledFor(level):
@@ -307,9 +306,9 @@ def _log_outcome(
         )
 
 
-def _summarize_error(job: Job, outcome: Retried | Failed) -> str:
+def _summarize_error(run: Run, outcome: Retried | Failed) -> str:
     """Return a one-line summary of an attempt's error, or only its type if the input is encrypted."""
-    if is_encrypted(job.input):
+    if has_secrets(run.job, run.definition):
         return str(outcome.error.get("type", "unknown error"))
     first, *_ = format_error_entry(outcome.error).splitlines() or ["unknown error"]
     return clean_text(first, max_bytes=300)

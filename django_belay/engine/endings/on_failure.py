@@ -32,19 +32,24 @@ def _get_on_failure(services: Services, kind: str) -> str | None:
 
 
 def build_follow_ups(
-    services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
+    services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str, is_secret: bool = False
 ) -> tuple[NewJob, ...]:
-    """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built."""
+    """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built.
+
+    With ``is_secret``, the job is encrypted, because ``error`` was.
+    """
     on_failure = _get_on_failure(services, kind)
     if on_failure is None:
         return ()
     try:
         return (
-            _build_follow_up(services, on_failure, {"job_id": job_id, "kind": kind, "error": error}, meta),
+            _build_follow_up(
+                services, on_failure, {"job_id": job_id, "kind": kind, "error": error}, meta, is_secret
+            ),
         )
     except Exception as failure:  # A callable partition key is user code and can raise anything.
         fields = {"belay_job_id": job_id, "belay_kind": kind}
-        message = f"{type(failure).__name__}: {failure}"
+        message = type(failure).__name__ if is_secret else f"{type(failure).__name__}: {failure}"
         worker_log.error("Could not create the on_failure job for job %s: %s", job_id, message, extra=fields)
         return ()
 
@@ -59,7 +64,9 @@ def build_reclaim_follow_ups(services: Services, job_id: int, kind: str) -> tupl
     return build_follow_ups(services, job_id, kind, error="lease_expired")
 
 
-def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any], meta: JSON) -> NewJob:
+def _build_follow_up(
+    services: Services, on_failure: str, fields: dict[str, Any], meta: JSON, is_secret: bool
+) -> NewJob:
     """Build the ``on_failure`` job with a unique key, so that it is inserted only once.
 
     ``meta`` is the failed job's.
@@ -69,7 +76,13 @@ def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any]
     value = dict(definition.codec.wrap_arguments(select_arguments(definition, fields)))
     builder = RowBuilder(
         definition.kind,
-        replace(definition.options, unique=None, debounce=None, meta=meta),
+        replace(
+            definition.options,
+            unique=None,
+            debounce=None,
+            meta=meta,
+            encrypted=is_secret or definition.options.encrypted,
+        ),
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),

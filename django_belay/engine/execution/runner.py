@@ -37,7 +37,7 @@ from django_belay.engine.execution.run_rules import apply_rules, order_keys
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.limits.debits import confirm_start, is_late, refund_unstarted
 from django_belay.engine.logs import log_capture
-from django_belay.engine.logs.log_writer import LogWriter, may_keep_log
+from django_belay.engine.logs.log_writer import LogWriter
 from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
@@ -92,7 +92,10 @@ class Runner:
             track_pools()
         self._create_log = None
         if services.options.job_logs:
-            self._create_log = create_log or LogWriter(services.storage, services.clock).open
+            self._create_log = (
+                create_log
+                or LogWriter(services.storage, services.clock, services.options.encryption_keys).open
+            )
             if services.options.patch_stdlib:
                 log_capture.watch()
         self.finisher = Finisher(services, submit)
@@ -167,8 +170,8 @@ class Runner:
             return self.start_or_park(job_run) or self._run_and_finish(job_run)
 
     def open_log(self, run: Run, *, runs_here: bool = True) -> None:
-        """Start to keep the messages that a run logs, if ``JOB_LOGS`` applies to it."""
-        if self._create_log and may_keep_log(run):
+        """Start to keep the messages that a run logs, if ``JOB_LOGS`` is on."""
+        if self._create_log:
             if runs_here:  # Otherwise the job's own process captures its messages.
                 log_capture.install()
             run.log = self._create_log(run)

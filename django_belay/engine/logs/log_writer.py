@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Final
 
-from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.job import Lease
+from django_belay.contract.encryption import Key, encrypt
+from django_belay.contract.job import JSON, Lease
+from django_belay.contract.json_value import dumps
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.clock import Clock
-from django_belay.engine.run import Run
+from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.telemetry import worker_log
+from django_belay.exceptions import BelayError
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogLine, LogMessage, Tail, trim
 from django_belay.storage.base import Storage
 
@@ -35,15 +38,6 @@ MAX_READ: Final = 32
 _NO_LINES: Final = Tail()
 
 
-def may_keep_log(run: Run) -> bool:
-    """Return whether a run's messages may be stored. Those of an encrypted job could reveal its input."""
-    if run.definition.options.encrypted:
-        return False
-    if type(run) is ChunkRun:
-        return not any(is_encrypted(member.job.input) for member in run.members)
-    return not is_encrypted(run.job.input)
-
-
 class BufferedLog:
     """The messages of one run. Each job of a chunk gets all of them, within its share of the size limit.
 
@@ -54,7 +48,7 @@ class BufferedLog:
         has_failed: Whether that write has raised an exception. It is then tried once more.
     """
 
-    __slots__ = ("_lines", "_writer", "closed", "due_at", "earlier", "has_failed", "leases")
+    __slots__ = ("_lines", "_writer", "closed", "due_at", "earlier", "has_failed", "is_secret", "leases")
 
     def __init__(self, writer: LogWriter, run: Run) -> None:
         # Every run calls this, and most log nothing, so it avoids loops, properties and costly containers.
@@ -67,6 +61,7 @@ class BufferedLog:
         self.due_at = run.created_at + INTERVAL_S
         self.closed: threading.Event | None = None
         self.has_failed = False
+        self.is_secret = has_secrets(run.job, run.definition)
         self._writer = writer
         self._lines: list[LogLine] = []
 
@@ -106,11 +101,14 @@ class LogWriter:
         open: Returns the log of a run.
     """
 
-    def __init__(self, storage: Storage, clock: Clock, *, has_thread: bool = False) -> None:
+    def __init__(
+        self, storage: Storage, clock: Clock, keys: Sequence[Key] = (), *, has_thread: bool = False
+    ) -> None:
         self.clock = clock
         self.open = partial(BufferedLog, self)
         self.changed: dict[BufferedLog, None] = {}
         self._storage = storage
+        self._keys = keys
         self._has_thread = has_thread
         self._woken = threading.Event()
         self._writing_since: float | None = None
@@ -176,16 +174,22 @@ class LogWriter:
         """Write the tails of logs, and return the logs of the jobs that were locked."""
         self._read_earlier(logs)
         tails: dict[Lease, Tail] = {}
+        payloads: dict[Lease, JSON] = {}
         for log in logs:
             own = log.build_tails()
             size = sum(tail.size for tail in own.values())
             log.due_at = max(log.due_at, monotonic() + size / BYTES_PER_S)
-            tails |= own
+            with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
+                payloads |= {lease: self._encode(tail, log) for lease, tail in own.items()}
+                tails |= own
         locked: set[int] = set()
         for leases in _split(tails):
-            payloads = [tails[lease].encode() for lease in leases]
-            locked.update(self._storage.put_logs(leases, payloads, now=self.clock.now()))
+            batch = [payloads[lease] for lease in leases]
+            locked.update(self._storage.put_logs(leases, batch, now=self.clock.now()))
         return {log for log in logs if any(lease.job_id in locked for lease in log.leases)}
+
+    def _encode(self, tail: Tail, log: BufferedLog) -> JSON:
+        return encrypt(dumps(tail.encode()), self._keys) if log.is_secret else tail.encode()
 
     def _read_earlier(self, logs: Sequence[BufferedLog]) -> None:
         unread = [(log, one.job_id) for log in logs for one in log.leases if one.job_id not in log.earlier]
@@ -193,7 +197,7 @@ class LogWriter:
             batch = unread[start : start + MAX_READ]
             payloads = self._storage.get_logs([job_id for _, job_id in batch])
             for (log, job_id), payload in zip(batch, payloads, strict=True):
-                log.earlier[job_id] = Tail.decode(payload)
+                log.earlier[job_id] = Tail.decode(payload, self._keys)
 
 
 def _split(tails: dict[Lease, Tail]) -> Iterator[list[Lease]]:

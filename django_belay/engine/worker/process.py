@@ -103,7 +103,9 @@ class WorkerProcess:
             on_released=self._poke,
             on_due_later=lambda due: self.slots.poke_in((due - services.clock.now()).total_seconds()),
         )
-        self._logs = LogWriter(services.storage, services.clock, has_thread=True)
+        self._logs = LogWriter(
+            services.storage, services.clock, services.options.encryption_keys, has_thread=True
+        )
         runner = Runner(services, self.acks.submit, self._logs.open)
         self.executor = Executor(
             services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watchdog=self.watchdog

@@ -39,6 +39,7 @@ from django_belay.parsing import clean, parse_ids, parse_money
 from django_belay.queries.retrying import step_errors
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records import acceptance
+from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.messages import has_continued
 from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_STEP_REASON
 from django_belay.registry import registry
@@ -162,7 +163,8 @@ class Command(PrintingCommand):
         handle = client.get(options["id"])
         steps, events = handle.steps(), client.get_events(handle.job.id, limit=MAX_EVENTS)
         if self.format != "text":
-            job = output.job_as_json(handle.job)
+            errors = decrypt_errors(handle.job.errors, conf.get().encryption_keys)
+            job = output.job_as_json(replace(handle.job, errors=errors))
             self.stdout.write(
                 output.dump({"job": job, "steps": steps, "events": events, **log_as_json(handle.job)})
             )

@@ -76,6 +76,11 @@ def snapshot(store: JournalStore, job_id: int) -> tuple[Any, ...]:
     return (job.state, job.attempt, job.ready_at, job.errors, job.result, job.started_at, job.finished_at)
 
 
+def test_input_is_stored_without_its_order_and_zones(strict: Strict, clock: SimClock) -> None:
+    [job] = add_running(strict.store, clock, input={"n": 1}, meta={"$order": "[]", "$zones": {}})
+    assert (job.input, job.meta) == ({"n": 1}, {})
+
+
 def test_result_is_stored(strict: Strict, clock: SimClock) -> None:
     store = strict.store
     [job] = add_running(store, clock, input={"n": 1})

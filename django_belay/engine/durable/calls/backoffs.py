@@ -35,10 +35,11 @@ from django_belay.engine.endings.outcomes import (
     is_only_retry_after,
     read_zero_delays,
 )
-from django_belay.engine.run import Run
+from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Park, Snooze
+from django_belay.records.encrypted_errors import encrypt_entry, read_exception
 from django_belay.records.reserved import FAILED, FREE_RETRY, RESCHEDULED, RETRY, RETRYING_SCOPE, STEP_ERRORS
 from django_belay.records.step_history import read_value
 
@@ -226,6 +227,8 @@ class Backoffs:
 
     def _write(self, marker: dict[str, JSON], errors: Sequence[dict[str, JSON]]) -> None:
         job, storage, now = self._run.job, self._services.storage, self._services.clock.now()
+        if has_secrets(job, self._run.definition):
+            errors = [encrypt_entry(entry, self._services.options.encryption_keys) for entry in errors]
         storage.write_signal(job_scope(job.id), STEP_ERRORS, list(map(storable_entry, errors)), now=now)
         storage.write_signal(RETRYING_SCOPE, str(job.id), marker, now=now)
 
@@ -235,5 +238,8 @@ class Backoffs:
         value = read_value(retry)
         cause = {"type": value["error"]["type"], **value.get("cause", {})}
         at = retry.inserted_at or self._services.clock.now()
-        message = value["error"]["message"] or cause["type"]
+        error = value["error"]
+        if has_secrets(self._run.job, self._run.definition):
+            error = read_exception(error, self._services.options.encryption_keys)
+        message = error["message"] or cause["type"]
         return {**cause, "error": message, "attempt": number, "at": iso(at), "steps": [call]}

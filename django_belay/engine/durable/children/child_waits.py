@@ -16,7 +16,7 @@ from dataclasses import asdict
 from datetime import datetime, timedelta
 
 from django_belay.contract import envelope, names
-from django_belay.contract.error_entry import job_error
+from django_belay.contract.encryption import Key
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
@@ -27,6 +27,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.child_outcomes import read_outcome
 from django_belay.engine.durable.suspension import Wait
 from django_belay.exceptions import ChildrenFailed, JobError
+from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.erasure import check_result_not_erased
 from django_belay.records.lines import may_have_turn
 from django_belay.records.messages import get_first_id
@@ -209,7 +210,8 @@ class ChildrenWait(Wait[list[JSON]]):
             self._steps.record(self.name, self._header.wrap(None))
 
     def result(self) -> list[JSON]:
-        results = [_decode_result(self._outcomes[job_id]) for job_id in self._ids]
+        keys = self._job_run.services.options.encryption_keys
+        results = [_decode_result(self._outcomes[job_id], keys) for job_id in self._ids]
         failures = [result for result in results if isinstance(result, JobError)]
         error = ChildrenFailed(failures, results) if failures and not self._return_exceptions else None
         if not self._has_recorded_failures:
@@ -331,16 +333,17 @@ def _split_failures(outcomes: Sequence[ChildOutcome]) -> list[list[JSON]]:
     return parts
 
 
-def _decode_result(outcome: ChildOutcome) -> JSON:
+def _decode_result(outcome: ChildOutcome, keys: Sequence[Key]) -> JSON:
     if outcome.state == "succeeded":
         value = envelope.decode(outcome.result)
         check_result_not_erased(outcome.job_id, value)
         return value
-    return job_error(
+    return read_job_error(
         outcome.job_id,
         outcome.kind,
         outcome.state,
         outcome.errors,
+        keys,
         attempt=outcome.attempt,
         max_attempts=outcome.max_attempts,
     )

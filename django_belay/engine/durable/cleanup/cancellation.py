@@ -59,9 +59,9 @@ from django_belay.engine.durable.cleanup.cleanup_code import (
     is_unwinding,
 )
 from django_belay.engine.durable.cleanup.progress import find_last_outcome
+from django_belay.engine.durable.history.exception_records import restore_exception
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.durable.history.steps import Steps
-from django_belay.engine.durable.history.stored_exceptions import decode_exception
 from django_belay.engine.durable.suspension import Wait
 from django_belay.engine.durable.tasks import find_owners, find_sequence
 from django_belay.engine.run import CancelStage, Interrupted, Run
@@ -345,7 +345,7 @@ class Cleanup:
         record = ERROR + step
         if record in self._past.records and record not in self._steps.history.used:
             self._steps.skip(step)
-            raise decode_exception(read_value(self._steps.find(record)))  # type: ignore[arg-type]
+            raise restore_exception(read_value(self._steps.find(record)), self._services)  # type: ignore[arg-type]
 
     def is_past(self, wait: Wait[object], sequence: CallSequence) -> bool:
         """Return whether the cancelled job got past a wait without recording its outcome.

@@ -25,8 +25,8 @@ from django_belay.engine.caller.sequences import CallSequence, RunningStep
 from django_belay.engine.durable.calls import keys, path_checks
 from django_belay.engine.durable.calls.refusals import Refused, check_refused
 from django_belay.engine.durable.compensations import undo
+from django_belay.engine.durable.history.exception_records import store_exception
 from django_belay.engine.durable.history.steps import StepSpec
-from django_belay.engine.durable.history.stored_exceptions import encode_exception
 from django_belay.engine.durable.limits.throttling import Throttled
 from django_belay.engine.durable.step_calls import argument_watch, step_retries
 from django_belay.engine.durable.step_calls.admission import admit, admit_async
@@ -318,7 +318,7 @@ class LiveCall:
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
             if call.key.has_returned and (isinstance(error, BelayError) or not call.definition.atomic):
                 self._calls.request_stop(error)
-            value: dict[str, Any] = {"error": encode_exception(error)}
+            value: dict[str, Any] = {"error": store_exception(error, self._run, self._services)}
         else:
             value = {"cancelled_after": round(time.monotonic() - (call.job_run.started or 0), 3)}
         self._calls.deferred.add(FAILED + call.name, call.header, value, error, call.outer)
@@ -349,7 +349,11 @@ class LiveCall:
         until = now + delay
         with self._run.engine():
             cause = self._calls.backoffs.note_error(call.name, error)
-            value: dict[str, Any] = {"error": encode_exception(error), "until": iso(until), "cause": cause}
+            value: dict[str, Any] = {
+                "error": store_exception(error, self._run, services),
+                "until": iso(until),
+                "cause": cause,
+            }
             if not services.skips_backoffs and has_zero_delay(error, job, now=now):
                 value[ZERO_DELAYS] = zero_delays + 1
             header = call.header

@@ -10,8 +10,8 @@ from typing import Any
 from django_belay.contract import envelope
 from django_belay.contract.job import Step
 from django_belay.engine.durable.compensations import undo
+from django_belay.engine.durable.history.exception_records import restore_exception
 from django_belay.engine.durable.history.steps import StepSpec
-from django_belay.engine.durable.history.stored_exceptions import decode_exception
 from django_belay.engine.durable.step_calls.argument_watch import compare_arguments
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
 from django_belay.records.reserved import FAILED, STARTED
@@ -144,7 +144,7 @@ class RecordedCall:
             if "error" not in fields:
                 call.raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
-            error = decode_exception(fields["error"])
+            error = restore_exception(fields["error"], call.job_run.services)
             self._calls.handled.failures.add(error)
             call.note_nested_error(error)
             raise error
