@@ -217,7 +217,6 @@ def test_runs_are_neither_lost_nor_repeated_when_the_host_changes(project):
     schedules.pause("paused")
     schedules.pause("resumed")
     schedules.resume("resumed")
-    schedules.delete("resumed")
 
     first, replaced = host(), host()
     report["counts"] = [tick(first), tick(replaced), tick(host())]
