@@ -22,6 +22,7 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.state import format_state, is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import storage_for_client
+from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     ApprovalNotPending,
@@ -132,11 +133,13 @@ def request(
         initial: Values to prefill the form with, by field name. Those of the job's first run are kept.
         name: The name in the step history.
     """
+    job_run = current_job_run.get()
+    race_start = running.find_start(job_run, has_begun=False) if job_run else None
 
     @step(name=name, max_attempts=1)
     def ask(prompt: str) -> Any:
         request = _Request(prompt, timeout, form, initial)
-        request.start()
+        request.start(race_start)
         while request.answer is None:
             request.accept(running.wait_for(request.job_run, request.create_wait))
         return request.answer
@@ -189,8 +192,9 @@ class _Request:
         self._deadline: datetime | None = None
         self.answer: JSON = None
 
-    def start(self) -> None:
-        until = None if self._timeout is None else iso(self.job_run.services.clock.now() + self._timeout)
+    def start(self, since: datetime | None = None) -> None:
+        since = since or self.job_run.services.clock.now()
+        until = None if self._timeout is None else iso(since + self._timeout)
         form = self._form and form_data.form_name(self._form)
         record: JSON = {"prompt": self._prompt, "until": until, "form": form}
         if self._form and self._initial:

@@ -29,6 +29,7 @@ from django_belay.engine.durable.short_calls.next_call import was_next
 from django_belay.engine.durable.step_calls import step_call
 from django_belay.engine.durable.suspension import as_timeout
 from django_belay.engine.durable.waits.answers import TIMED_OUT, AnswerWait, find_answer
+from django_belay.engine.durable.waits.branch_starts import find_start
 from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
 from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
@@ -41,6 +42,7 @@ __all__ = [
     "as_timeout",
     "call_step",
     "find_answer",
+    "find_start",
     "get_async_context",
     "get_context",
     "insert_fork",

@@ -23,6 +23,11 @@ from django_belay.storage.postgres.statements import statement
 
 # libpq's transaction statuses. A project without PostgreSQL may have no driver to import them from.
 _IDLE, _IN_TRANSACTION = 0, 2
+# MySQL's counts of the session's statements that can write. Its Handler_write would also count temporary tables.
+_COUNT_MYSQL_WRITES = (
+    "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_update', 'Com_update_multi', "
+    "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load')"
+)
 
 
 def watch_transactions() -> list[WatchedTransaction]:
@@ -78,8 +83,6 @@ class _Transaction:
         connection = self._connection
         if count_commit_callbacks(connection, is_probe) > self._callback_count:
             return True
-        if connection.vendor not in ("postgresql", "sqlite"):
-            return None
         has_written, changes = self._count_changes()
         if not has_written or (changes is not None and changes == self._changes):
             return False
@@ -88,9 +91,15 @@ class _Transaction:
     def _count_changes(self) -> tuple[bool, int | None]:
         """Return whether the transaction may have written, and a counter that moves when it does."""
         connection, raw = self._connection, self._connection.connection
+        if connection.vendor not in ("postgresql", "sqlite", "mysql"):
+            return True, None  # Repeating a step after a rollback is safer than losing its writes.
         try:
             if raw and connection.vendor == "sqlite":
                 return True, raw.total_changes
+            if raw and connection.vendor == "mysql":
+                with raw.cursor() as cursor:
+                    cursor.execute(_COUNT_MYSQL_WRITES)
+                    return True, sum(int(count) for _, count in cursor.fetchall())
             if raw and connection.vendor == "postgresql":
                 if raw.info.transaction_status == _IDLE:  # A query would begin the transaction early.
                     return False, None

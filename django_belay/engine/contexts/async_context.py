@@ -147,7 +147,7 @@ class AsyncJobContext:
         name: str,
         timeout: Duration | None = None,
         scope: str | None = None,
-        newer: bool = False,
+        newer: bool | None = None,
     ) -> JSON:
         """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
         return await durable.wait_for_async(
@@ -268,9 +268,10 @@ class AsyncJobContext:
             await self._job_run.coordinator.suspend(snooze)
 
     async def _call_enqueuing(self, function: Callable[[], T]) -> T:
-        """Call a function that enqueues jobs, in a thread where ``META`` functions see the job's state."""
-        has_meta = bool(self._job_run.services.options.meta_sources)
-        return await self._job_run.call_durable(function, in_job_thread=has_meta)
+        """Call a function that enqueues jobs, in a thread that has the job's transactions and its state for ``META``."""
+        job_run = self._job_run
+        in_job_thread = bool(job_run.services.options.meta_sources) or job_run.may_be_in_transaction
+        return await job_run.call_durable(function, in_job_thread=in_job_thread)
 
     def __repr__(self) -> str:
         return f"<AsyncJobContext of {self.kind} {self.id}, attempt {self.attempt}>"

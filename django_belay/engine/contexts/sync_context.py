@@ -155,7 +155,7 @@ class JobContext:
         name: str,
         timeout: Duration | None = None,
         scope: str | None = None,
-        newer: bool = False,
+        newer: bool | None = None,
     ) -> JSON:
         """Wait for a signal and return its payload.
 
@@ -164,15 +164,15 @@ class JobContext:
         deadline and the outcome are recorded, so later runs get the same result. A job with the
         ``wait_in_place`` option first stays in memory for up to that long.
 
-        A signal remains until it is cleared or replaced, so a second wait for the same name returns it again.
-        A second wait after a timeout has its own deadline.
+        A signal remains until it is cleared or replaced. A wait that would return the same delivery again freezes
+        the job, unless it passes ``newer``. A second wait after a timeout has its own deadline.
 
         Args:
             name: The signal's name, which must not start with ``$``.
             timeout: A duration, measured from when the job first reaches this call. ``0`` checks
                 without waiting, and ``None`` waits indefinitely.
             scope: An additional scope to read. It is checked first, then the job's, then the workflow's.
-            newer: Ignore the signal that an earlier wait for this name returned.
+            newer: ``True`` ignores the signal that an earlier wait for this name returned, and ``False`` accepts it.
 
         Raises:
             SignalTimeout: The timeout expired, and there was still no signal when the job resumed.
@@ -245,6 +245,7 @@ class JobContext:
         Each branch is a function that waits, such as ``paid=lambda: ctx.wait_signal("paid")``. The event that
         happened first wins, even if the job resumes after several have, and later runs get the same winner.
         If the winning branch raises an exception, so does this call. Child jobs that lose keep running.
+        A sleep or a timeout that is a branch's first durable call counts from this call.
 
         A branch may be called more than once, so put its side effects in steps.
 

@@ -79,6 +79,9 @@ class Wait(ABC, Generic[T_co]):
     def result(self) -> T_co:
         """Return or raise the outcome."""
 
+    def check_refused(self) -> None:
+        """Stop the job if ``record()`` has refused the outcome. Unlike that method, this runs in the caller's task."""
+
     def prepare_to_park(self, *, is_alone: bool) -> bool:
         """Record what a woken job needs, and return whether to call ``clear_wake_up()`` and poll again."""
         return False

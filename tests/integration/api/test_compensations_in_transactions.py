@@ -10,6 +10,7 @@ from django.db.models import Value
 from django.db.models.functions import Concat
 
 from django_belay import Cost, current_context, step
+from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.exceptions import LeaseLost
 from django_belay.testing import drain, override_belay
@@ -123,7 +124,9 @@ def test_call_of_an_api_is_still_compensated(charge, stop, clock):
     assert (done, reported()) == (["charge", "refund"], "")
 
 
-def test_child_job_is_still_compensated(stop, clock):
+def test_child_job_is_still_compensated(stop, clock, monkeypatch):
+    monkeypatch.setattr(ChildJobs, "check_new", lambda *_: None)  # As in 1.5.
+
     def main(ctx):
         with transaction.atomic():
             ctx.spawn("child", programs.later, {"what": "charge"})

@@ -159,7 +159,7 @@ def test_table_reaches_every_function_that_creates_jobs(clock):
 def test_exceptions_are_in_the_reference():
     reference = " ".join((ROOT / "docs/reference/job-rules.md").read_text(encoding="utf-8").split())
     sentences = [one.reference for one in exceptions.EXCEPTIONS]
-    sentences += [exceptions.RUN_NOW, exceptions.SPAWN_SURVIVES]
+    sentences.append(exceptions.RUN_NOW)
     assert [sentence for sentence in sentences if sentence not in reference] == []
 
 

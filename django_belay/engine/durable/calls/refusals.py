@@ -22,7 +22,7 @@ from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.history.earlier_calls import EarlierCall, Kind, get_head, is_ahead
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.engine.run import Run
-from django_belay.exceptions import Interrupt, StepMismatch
+from django_belay.exceptions import ConfigurationError, Interrupt, StepMismatch
 from django_belay.records import unfreezing
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import CLEANUP, STARTED
@@ -181,8 +181,13 @@ class Refusals:
     def _refuse(self, problem: str, advice: str, steps: tuple[str, ...]) -> NoReturn:
         self.stop(StepMismatch(f"Job {self._run.job.id} {problem} {advice}"), f"It {problem}", steps)
 
-    def stop(self, error: StepMismatch, difference: str, steps: tuple[str, ...]) -> NoReturn:
+    def stop(self, error: Exception, difference: str, steps: tuple[str, ...]) -> NoReturn:
         """Stop the run with a mismatch that the job's code can't catch."""
         self._calls.refused.update(["", *steps])
         self._calls.request_stop(self._calls.mismatch(error, difference))
         raise Refused(difference)
+
+    def reject(self, problem: str, advice: str) -> NoReturn:
+        """Freeze the job at a call that only a change of its code can make safe. Nothing is undone."""
+        error = ConfigurationError(f"Job {self._run.job.id} {problem} {advice}")
+        self.stop(error, f"It {problem} {advice}", self._calls.sequence.parents)

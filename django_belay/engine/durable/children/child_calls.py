@@ -85,8 +85,7 @@ class ChildCall:
             if record is None:
                 description = f"a call of {self._job.definition.kind}"
                 path_checks.check_new_call(calls, description)
-                if calls.history.loaded:
-                    job_run.refusals.check_job(description)
+                ChildJobs(job_run).check_new(description)
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 value |= earlier.note_settled(calls, job_run.run.job)
                 record = job_run.steps.record_step(

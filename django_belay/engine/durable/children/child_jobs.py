@@ -62,7 +62,7 @@ class ChildJobs:
             name = self._calls.numbering.qualify(name)
             step_name = names.spawn_step(name)
             if input_list and self._is_new(name):
-                self._job_run.refusals.check_job(f"a spawn of {kind}")
+                self.check_new(f"a spawn of {kind}")
             self._calls.numbering.link(step_name)
             self._calls.handled.note_call(step_name)
             identities = self._identify(job, input_list)
@@ -86,11 +86,18 @@ class ChildJobs:
             return ids
 
     def _is_new(self, name: str) -> bool:
-        """Return whether an earlier run has made records, but has not begun this spawn."""
-        history = self._steps.history
-        return bool(history.loaded) and history.steps.keys().isdisjoint(
-            (CALLED + name, SPAWN_INPUT + name, SPAWN + name)
-        )
+        """Return whether no run has begun this spawn."""
+        return self._steps.history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name, SPAWN + name))
+
+    def check_new(self, description: str) -> None:
+        """Refuse a child job that may repeat work, or that would outlive a rollback. Call this before any record."""
+        if self._steps.history.loaded:
+            self._job_run.refusals.check_job(description)
+        if self._services.hooks.find_block():
+            self._job_run.refusals.reject(
+                f"made {description} inside atomic(), where a rollback can't discard the child job.",
+                "Start the child job after the block, or use enqueue(), which is part of the transaction.",
+            )
 
     def _identify(self, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[str]:
         services, data = self._services, fingerprint(inputs)

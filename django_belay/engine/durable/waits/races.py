@@ -6,14 +6,20 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, TypeAlias
 
+from django_belay.contract import envelope
+from django_belay.contract.outcome import iso
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.suspension import BranchBlocked, Wait, branch_error, in_branch
+from django_belay.engine.durable.waits.branch_starts import BranchStart, branch_start, get_start
 from django_belay.engine.durable.waits.waiting import end_first
 from django_belay.exceptions import Cancel, Interrupt, StepMismatch
+from django_belay.records.reserved import RACE
 from django_belay.records.step_history import Header, join_path, read_value
+from django_belay.records.wait_record import parse_utc_timestamp
 
 #: The name and the result of the branch that finished first.
 Winner: TypeAlias = tuple[str, Any]
@@ -51,11 +57,13 @@ class Race:
         self._outer, self._name = self._calls.sequence, self._calls.numbering.local_name("ctx.first")
         self._blocked: dict[Wait[object], str] = {}
         self._ended: set[str] = set()
+        self._started_at: datetime
 
     def run(self) -> Winner:
         with self._calls.durable():
             with self._job_run.run.engine():
                 recorded = self._job_run.steps.find(self._name)
+                self._started_at = self._record_start(is_decided=recorded is not None)
             if recorded is not None:
                 return self._replay(read_value(recorded))
             try:
@@ -66,6 +74,16 @@ class Race:
             self._unwind((name for name in self._branches if name not in self._ended), error)
             raise error
 
+    def _record_start(self, *, is_decided: bool) -> datetime:
+        """Return when the race began. The run can end in one branch before the next has recorded its deadline."""
+        steps, name = self._job_run.steps, RACE + self._name
+        now = get_start(self._job_run)
+        if record := steps.find(name):
+            return parse_utc_timestamp(envelope.decode_or_opaque(record.value)) or now
+        if not (is_decided or steps.is_read_only):
+            steps.record(name, iso(now))
+        return now
+
     def _find_winner(self) -> Winner:
         names = list(self._branches)
         while True:
@@ -73,7 +91,9 @@ class Race:
                 winner = self._try_branch(name)
                 if winner:
                     return winner
-            names = [self._blocked[end_first(self._job_run, list(self._blocked))]]
+            ended = end_first(self._job_run, list(self._blocked))
+            ended.check_refused()
+            names = [self._blocked[ended]]
             self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
 
     def _unwind(self, names: Iterable[str], error: Interrupt) -> None:
@@ -129,7 +149,11 @@ class Race:
         sequence = CallSequence(
             outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step
         )
-        return sequence.call(self._branches[name])
+        token = branch_start.set(BranchStart(self._started_at, self._calls.begun))
+        try:
+            return sequence.call(self._branches[name])
+        finally:
+            branch_start.reset(token)
 
     def _finish(self, name: str) -> None:
         self._calls.check_stop()

@@ -16,6 +16,7 @@ from django_belay.contract.outcome import Awaiting, iso
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
+from django_belay.engine.durable.waits.branch_starts import get_start
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
@@ -25,10 +26,11 @@ from django_belay.records.wait_record import parse_utc_timestamp, wait_record
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class WaitOutcome:
-    """The payload and timestamp of the signal that ended a wait. Both are ``None`` after a timeout."""
+    """The signal that ended a wait. All fields are ``None`` after a timeout, and old records have no scope."""
 
     payload: JSON = None
     inserted_at: datetime | None = None
+    scope: str | None = None
 
 
 class SignalWait(Wait[JSON]):
@@ -44,7 +46,7 @@ class SignalWait(Wait[JSON]):
         name: str,
         timeout: Duration | None = None,
         scope: str | None = None,
-        newer: bool = False,
+        newer: bool | None = None,
     ) -> None:
         if not self.is_internal:
             _check_signal(name, scope)
@@ -54,11 +56,12 @@ class SignalWait(Wait[JSON]):
         self.name = await_step(name, self._occurrence)
         self._start = await_until_step(name, self._occurrence)
         self._found = WaitOutcome()
+        self._may_repeat, self._is_refused = self.is_internal or newer is not None, False
         self._resumed = self._steps.find(self._start)  # The start that an earlier run recorded.
         if self._resumed:
             self.deadline, newer_than = _read_start(self._resumed)
         else:
-            self.deadline = None if duration is None else job_run.services.clock.now() + duration
+            self.deadline = None if duration is None else get_start(job_run) + duration
             newer_than = self._last_seen(name) if newer else None
         self.signal = Awaiting(
             scope=names.job_scope(job.id) if scope is None else scope,
@@ -95,7 +98,9 @@ class SignalWait(Wait[JSON]):
         signal = _find(self._job_run, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
         if signal and signal.scope == names.job_scope(self._job_run.run.job.id):
             self.is_exclusive = True  # A continuation does not inherit a signal that a wait has recorded.
-        return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at) if signal else None
+        if signal is None:
+            return None
+        return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at, scope=signal.scope)
 
     def get_end_time(self) -> datetime:
         # A forced timeout thus comes after any real event, and ends the wait with the earliest deadline.
@@ -105,11 +110,36 @@ class SignalWait(Wait[JSON]):
         found = self._found
         value: dict[str, JSON] = {"timeout": True}
         if found.inserted_at is not None:
+            self._is_refused = not self._may_repeat and self._has_returned(found)
+            if self._is_refused:
+                return
             value = {"payload": in_jsonb_order(found.payload), "inserted_at": iso(found.inserted_at)}
+            value["scope"] = found.scope
         # The version shows that a wait without a link is not nested. See calls/legacy.py.
         self._steps.record(self.name, {**value, "version": 2})
 
+    def _has_returned(self, found: WaitOutcome) -> bool:
+        """Return whether an earlier wait has returned this delivery. A stopped clock gives all the same time."""
+        for name, step in reversed(list(self._steps.history.steps.items())):
+            stem, _, number = name.rpartition(":")
+            if stem == f"{CLEAR}{self.signal.name}" and _decode(step) is True:
+                break
+            if stem == f"{AWAIT}{self.signal.name}" and number != "until":
+                earlier = _read_outcome(step)
+                if earlier.scope == found.scope:
+                    return earlier == found
+        return False
+
+    def check_refused(self) -> None:
+        if self._is_refused:
+            self._job_run.refusals.reject(
+                f"waited for the signal {self.signal.name!r} again, and would get the same delivery.",
+                "If each delivery counts, as with payments, use messages: handle.send() and ctx.receive(). "
+                "Otherwise pass newer=True to wait for a later one, or newer=False to accept this one.",
+            )
+
     def result(self) -> JSON:
+        self.check_refused()
         outcome = _read_outcome(self._steps.history.steps[self.name])
         if outcome.inserted_at is None:
             raise SignalTimeout(
@@ -225,10 +255,10 @@ def _read_outcome(step: Step) -> WaitOutcome:
     match _decode(step):
         case {"timeout": True}:
             return WaitOutcome()
-        case {"payload": payload, "inserted_at": text}:
+        case {"payload": payload, "inserted_at": text, **rest}:
             timestamp = parse_utc_timestamp(text)
             if timestamp is not None:
-                return WaitOutcome(payload=payload, inserted_at=timestamp)
+                return WaitOutcome(payload=payload, inserted_at=timestamp, scope=rest.get("scope"))
     raise foreign_step_error(step)
 
 

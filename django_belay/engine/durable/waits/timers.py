@@ -12,6 +12,7 @@ from django_belay.engine.caller.step_definition import check_step_name
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
+from django_belay.engine.durable.waits.branch_starts import get_start
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import WOKE
 from django_belay.records.step_history import Header
@@ -63,7 +64,7 @@ class Sleep(Timer):
     def __init__(self, job_run: DurableRun, name: str, seconds: Duration | datetime) -> None:
         check_step_name(name)
         until = job_run.services.clock.now()
-        wake_time = _get_wake_time(seconds, until, job_run.services.options.naive_zone)
+        wake_time = _get_wake_time(seconds, get_start(job_run), job_run.services.options.naive_zone)
         steps = self._steps = job_run.steps
         occurrence = job_run.calls.numbering.number(partial(names.sleep_step, name))
         self.start = names.sleep_step(name, occurrence)

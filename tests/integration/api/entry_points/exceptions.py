@@ -69,17 +69,16 @@ EXCEPTIONS = [
 ]
 #: The rules that are not about a single option.
 RUN_NOW = "is started with **Run now** or `run_now()` gets its caller's `META` values and locale."
-SPAWN_SURVIVES = "A child job is enqueued at once, even inside `atomic()`, so a rollback doesn't discard it."
 
 
 def predict(family: str, probe: str, ending: str, *, is_in_call: bool) -> str:
-    """Return whether an option is "honoured", "refused" or "ignored", or a job "discarded" or "kept" by a rollback."""
+    """Return whether an option is "honoured", "refused" or "ignored", or a job "discarded" by a rollback."""
     if probe in REFUSED.get(family, ()):
         return "refused"
     if is_in_call and (probe not in STORED or probe in REFUSED_IN_CALL.get(family, ())):
         return "refused"
     if "rolled back" in ending:
-        return "kept" if family.startswith("child") else "discarded"
+        return "discarded"
     for one in EXCEPTIONS:
         if family in one.families and probe in one.probes and (one.applies_to_call or not is_in_call):
             return "ignored"

@@ -232,7 +232,8 @@ def in_job(name, family, create, **attributes):
         cell.define()
         cell.run_helper(parent)
 
-    way(name, family, **attributes)(in_sync_job)
+    # A child job is refused inside atomic(). See test_spawns_in_transactions.py.
+    way(name, family, **attributes | (ALONE if family.startswith("child") else {}))(in_sync_job)
     if name.startswith("ctx."):
         way(f"{name}, async", family, **attributes | ALONE)(in_async_job)
 
