@@ -18,6 +18,7 @@ from django_belay import Workflow, approvals, job, queues, schedules
 from django_belay.admin.actions.views import ACTIONS
 from django_belay.admin.charts import PERIODS
 from django_belay.contract.actions import Cancel
+from django_belay.exceptions import ReplayDiverged
 from django_belay.models import Job
 from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
@@ -67,6 +68,7 @@ COMMANDS = """
     jobs move {scheduled} --to-queue mail
     jobs freeze {scheduled}
     jobs unfreeze {scheduled}
+    jobs accept_divergence {diverged} --no-input
     jobs cancel {scheduled}
     jobs erase {succeeded}
     queue put mail --limit 2
@@ -75,7 +77,7 @@ COMMANDS = """
     queue resume mail
     queue delete mail
     rate lift api
-    cron put nightly @daily belay_testapp.echo --input '{{"value": 1}}'
+    cron put nightly @daily belay_testapp.echo --timezone UTC --input '{{"value": 1}}'
     cron run nightly
     cron pause nightly
     cron resume nightly
@@ -126,6 +128,12 @@ def nap(ctx) -> None:
     ctx.sleep("nap", timedelta(days=1))
 
 
+@job(kind="older.twice")
+def twice(ctx) -> None:
+    ctx.step("same", int)
+    ctx.step("same", int)
+
+
 @pytest.fixture
 def sample(belay_clock, settings) -> dict[str, int]:
     """Create a job in each condition, a queue and a schedule, and return the IDs of the jobs."""
@@ -148,6 +156,9 @@ def sample(belay_clock, settings) -> dict[str, int]:
     flow.add("second", jobs.echo, 1, deps=[flow.add("first", nap)])
     flow.enqueue()
     drain(raise_failures=False)
+    handles["diverged"] = twice.enqueue()
+    with pytest.raises(ReplayDiverged):
+        drain()
     handles["running"] = jobs.echo.enqueue(1)
     claim()
     handles |= {name: jobs.echo.enqueue(1) for name in ("ready", "cancelled", "frozen")}
