@@ -332,14 +332,14 @@ def approve(
         by: A name, or an authenticated user whose username is recorded. Permissions are not checked.
         data: The data for the request's form, such as ``request.POST``. It is ignored if there is no form.
         comment: Up to 1,000 characters.
-        request_id: The ``id`` of the request that the person saw. Defaults to the job's only pending request.
-            Pass it from a web page, so that a repeated submission cannot answer the job's next request.
+        request_id: The ``id`` of the request that the person saw. It is required if the job has made several
+            requests or has continued, so that a repeated submission cannot answer the next request.
 
     Raises:
         InvalidAnswer: The form is invalid. The request stays pending.
         ApprovalNotPending: The request is already answered, has timed out or does not exist, or the job has
             finished. The message says which.
-        InvalidInput: ``by`` or ``comment`` is invalid, or several requests are pending and none was chosen.
+        InvalidInput: ``by`` or ``comment`` is invalid, or ``request_id`` is required and missing.
     """
     _answer(job_id, request_id, True, by, data or {}, comment)
 
@@ -370,6 +370,7 @@ def _answer(
     comment = check_text("comment", comment)
     # Each continuation numbers its requests from the start, so a request's ID belongs to one row.
     job = control.get_latest(job_id) if request_id is None else control.get_row(job_id)
+    has_continued = job.id != control.check_id(job_id)
     job_id, steps = job.id, control.get_steps(job.id)
     matches = [approval for approval in _list_pending(job, steps) if request_id in (None, approval.id)]
     if not matches:
@@ -380,11 +381,14 @@ def _answer(
         raise ApprovalNotPending(
             f"Job {job_id} has no pending approval request{_explain_not_pending(job, steps, request_id)}."
         )
-    if len(matches) > 1:
-        ids = ", ".join(approval.id for approval in matches)
-        raise InvalidInput(
-            f"job {job_id} has several pending requests. Choose from {ids}.", path="request_id"
+    if request_id is None and (has_continued or sum(one.name.startswith(REQUEST) for one in steps) > 1):
+        reason = (
+            f"the job has continued as job {job_id}"
+            if has_continued
+            else f"job {job_id} has made several requests"
         )
+        ids = " or ".join(repr(approval.id) for approval in matches)
+        raise InvalidInput(f"is required, because {reason}. Answer {ids} of job {job_id}.", path="request_id")
     call, requests = matches[0].id, open_requests(steps)
     form = None if data is None else matches[0].form
     cleaned = form_data.clean(form, matches[0].initial, data or {}) if form else {}

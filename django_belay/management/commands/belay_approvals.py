@@ -81,7 +81,7 @@ class Command(output.PrintingCommand):
             action.add_argument(
                 "--request",
                 type=arguments.name,
-                help="The request's ID. Defaults to the only pending request.",
+                help="The request's ID. Required if the job has made several requests or has continued.",
             )
             action.add_argument("--comment", default="", help="A comment for the job.")
             action.add_argument(
@@ -114,9 +114,7 @@ class Command(output.PrintingCommand):
     def _answer(self, options: dict[str, Any], answer: Callable[..., object]) -> None:
         job_id, request_id, data = options["id"], options["request"], None
         requests = [item for item in approvals.pending(job_id) if request_id in (None, item.id)]
-        # Answer only the request whose form was read, even if the job has made another one since.
         if len(requests) == 1:
-            job_id, request_id = requests[0].job_id, requests[0].id
             if options["field"] or answer is approvals.approve:
                 data = _parse_fields(options["field"] or (), requests[0])
         elif options["field"]:

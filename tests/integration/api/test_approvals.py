@@ -179,7 +179,7 @@ def test_answer_applies_to_one_request():
     job_id = start(loop)
     for answer in approvals.approve, approvals.reject, approvals.approve:
         [asked] = approvals.pending()
-        answer(job_id, by="manager")
+        answer(job_id, by="manager", request_id=asked.id)
         with pytest.raises(ApprovalNotPending):
             approvals.approve(job_id, by="manager")
         drain()
@@ -187,6 +187,24 @@ def test_answer_applies_to_one_request():
             approvals.approve(job_id, by="manager", request_id=asked.id)
         assert client.replay(job_id).agrees
     assert client.get(job_id).result(timeout=0) == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("click", "error"),
+    [
+        (lambda job_id: approvals.approve(job_id, by="manager"), InvalidInput),
+        (lambda job_id: approvals.reject(job_id, by="manager"), InvalidInput),
+        (lambda job_id: call_command("belay_approvals", "approve", job_id, "--by=manager"), CommandError),
+    ],
+    ids=["approve", "reject", "command"],
+)
+def test_repeated_answer_does_not_decide_the_next_request(click, error):
+    click(job_id := start(loop))
+    drain()
+    [asked] = approvals.pending()
+    with pytest.raises(error, match=f"several requests. Answer '{asked.id}' of job {job_id}"):
+        click(job_id)
+    assert approvals.pending() == [asked]
 
 
 @pytest.mark.parametrize(
@@ -392,7 +410,7 @@ def test_fork_from_a_request_asks_again():
     job_id = start(loop)
     for _ in range(3):
         [asked] = approvals.pending()
-        approvals.approve(job_id, by="manager")
+        approvals.approve(job_id, by="manager", request_id=approvals.pending(job_id)[0].id)
         drain()
     fork = client.fork(job_id, asked.id)
     drain()

@@ -12,7 +12,7 @@ from django_belay import Budget, Cost, approvals, bulk, client, job
 from django_belay.contract.job import NewJob
 from django_belay.contract.state import TERMINAL
 from django_belay.engine.durable.children.child_waits import FEW_CHILDREN
-from django_belay.exceptions import ApprovalNotPending, BudgetExceeded, JobFailed, JobNotFound
+from django_belay.exceptions import ApprovalNotPending, BudgetExceeded, InvalidInput, JobFailed, JobNotFound
 from django_belay.records.erasure import ERASED
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import NewStep
@@ -74,14 +74,17 @@ def test_duplicate_has_the_id_that_outlives_retention():
     assert (duplicate.id, duplicate.duplicate, duplicate.state) == (handle.id, True, "awaiting")
 
 
-def test_answer_follows_the_job_unless_it_names_a_request():
+def test_answer_must_name_the_link_that_asked():
     def ask(ctx, again: bool = False):
         return approvals.request("Pay?").approved if again else ctx.continue_as_new(again=True)
 
     handle = start(define(ask))
     with pytest.raises(ApprovalNotPending):
         approvals.approve(handle.id, by="ann", request_id=approvals.pending(handle.id)[0].id)
-    approvals.approve(handle.id, by="ann")
+    [asked] = approvals.pending(handle.id)
+    with pytest.raises(InvalidInput, match=f"Answer 'approval#1' of job {asked.job_id}"):
+        approvals.approve(handle.id, by="ann")  # It may repeat an answer to an earlier link.
+    approvals.approve(asked.job_id, by="ann", request_id=asked.id)
     drain()
     assert handle.result(timeout=0) is True
 
@@ -148,7 +151,8 @@ def test_commands_take_the_first_id():
     handle = start(define(ask))
     assert json.loads(command("belay_jobs", "show", handle.id, "--format=json"))["job"]["state"] == "awaiting"
     assert "would be" not in command("belay_jobs", "erase", "--state=succeeded", "--dry-run")
-    command("belay_approvals", "approve", handle.id, "--by=ann")
+    [asked] = json.loads(command("belay_approvals", "list", handle.id, "--format=json"))["approvals"]
+    command("belay_approvals", "approve", asked["job_id"], "--by=ann")
     drain()
     assert handle.result(timeout=0) is True
 

@@ -346,7 +346,7 @@ def test_approval_rejection_and_timeout(ask, belay_clock) -> None:
     assert (handle.refresh().state, Group.objects.count()) == ("awaiting", 0)
     approvals.approve(handle.id, by="ann")
     drain()
-    approvals.reject(handle.id, by="ann", comment="Too much.")
+    approvals.reject(handle.id, by="ann", comment="Too much.", request_id=approvals.pending(handle.id)[0].id)
     drain()
     belay_clock.advance(61)
     assert finish(handle).split("|") == [
@@ -542,7 +542,7 @@ def test_approvals_are_replayed_after_their_tool_changes(change: str, is_conditi
     handle = run_versions(old, old, old, script.agent(*CHANGED_TOOLS[change]))
     approvals.approve(handle.id, by="ann")
     drain()
-    approvals.reject(handle.id, by="ann", comment="Once.")
+    approvals.reject(handle.id, by="ann", comment="Once.", request_id=approvals.pending(handle.id)[0].id)
     assert (finish(handle), Group.objects.count()) == (["1", "The tool call was denied. Once."], 1)
 
 
