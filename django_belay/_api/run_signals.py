@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django.conf import settings
-from django.urls import get_script_prefix, set_script_prefix
-
 from django_belay import signals
+from django_belay._api import site_urls
 from django_belay._api.enqueue import send_job_enqueued
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.outcome_signals import (
@@ -27,6 +25,7 @@ from django_belay.db.step_callbacks import watch_callbacks
 from django_belay.db.step_transactions import connections_need_reset, find_block, watch_transactions
 from django_belay.engine.hooks import Hooks, StoredOutcome
 from django_belay.engine.telemetry import call_hook, outcome_name
+from django_belay.records.run_rules import SITE_URLS
 
 if TYPE_CHECKING:
     from django_belay.engine.contexts.sync_context import JobContext
@@ -39,7 +38,7 @@ def project_hooks() -> Hooks:
         job_finished=_finished,
         wants_start=lambda: has_receivers(signals.job_started),
         wants_outcome=lambda kind: kind in task_listeners or has_receivers(signals.job_finished),
-        set_script_prefix=_set_prefix if settings.FORCE_SCRIPT_NAME not in (None, "", "/") else None,
+        follow_url_rule=site_urls.install(),
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
         watch_transactions=watch_transactions,
@@ -53,28 +52,13 @@ def project_hooks() -> Hooks:
     )
 
 
-class _SitePrefix(str):
-    """A script prefix that the project's own code did not set."""
-
-
-def _set_prefix(is_wanted: bool = True) -> None:
-    """Repeat what ``django.setup()`` does for ``reverse()``, which the context of a run lacks.
-
-    A prefix that the project has set, for example in a receiver of ``job_started``, is kept.
-    """
-    name = settings.FORCE_SCRIPT_NAME
-    if name and (type(current := get_script_prefix()) is _SitePrefix or current == "/"):
-        set_script_prefix(_SitePrefix(f"{name.removesuffix('/')}/") if is_wanted else "/")
-
-
 def _started(context: JobContext) -> None:
     if has_receivers(signals.job_started):
-        _set_prefix()
         signals.job_started.send_robust(sender=context.kind, job=context.job)
 
 
 def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None:
-    _set_prefix()
+    site_urls.follow_rule(SITE_URLS)
     if stored is None:
         send_finished(job, "running", "lost", duration_s)
         return

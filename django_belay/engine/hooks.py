@@ -72,7 +72,7 @@ class Hooks:
         wants_outcome: Whether to call ``job_finished`` for a kind. If so, the job's thread waits for the ack.
         attempt_failed: Called with the outcome and the exception before a failed attempt is logged.
         jobs_enqueued: Called with the child jobs of a spawn and their insert results.
-        set_script_prefix: Turns ``FORCE_SCRIPT_NAME`` on or off in the current context. ``None`` if it is not set.
+        follow_url_rule: Applies a run rule about ``FORCE_SCRIPT_NAME`` to the current context. ``None`` if that is not set.
         around_attempt: Entered around an attempt, including its log records and signals.
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
@@ -100,7 +100,7 @@ class Hooks:
     wants_outcome: Callable[[str], bool] = lambda kind: False
     attempt_failed: Callable[[Job, Retried | Failed | Frozen, BaseException], None] | None = None
     around_attempt: Callable[[Job], AbstractContextManager[object]] = lambda job: _NO_CONTEXT
-    set_script_prefix: Callable[[bool], None] | None = None
+    follow_url_rule: Callable[[str], None] | None = None
     lease_lost: Callable[[Job], None] | None = None
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None

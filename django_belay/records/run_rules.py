@@ -13,7 +13,7 @@ records ``$sharing:rules:jsonb``. If 1.4 started the job, there is no such recor
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from django_belay.contract.job import JSON, Step
@@ -35,8 +35,12 @@ from django_belay.records.step_history import read_header_rules
 JSONB_KEYS: Final = "jsonb"
 #: They are sorted, even on PostgreSQL, because an earlier release started the job, or one it continues, on the journal.
 SORTED_KEYS: Final = "sorted"
-#: The job's URLs start with ``FORCE_SCRIPT_NAME``.
-SCRIPT_PREFIX: Final = "prefix"
+#: The URLs of the job and its threads start with ``FORCE_SCRIPT_NAME``.
+SITE_URLS: Final = "urls"
+#: Only 1.5 stated this. ``reverse()`` lacks the prefix in the threads that don't share the job's context.
+OWN_PREFIX: Final = "prefix"
+#: No URL has the prefix. A history implies this by stating neither of those rules.
+BARE_URLS: Final = "bare"
 #: A continuation has the ``cron_name`` and ``cron_slot`` of its first link in ``ctx.job``.
 SCHEDULE: Final = "schedule"
 
@@ -55,8 +59,12 @@ def inherits_sorted_keys(meta: JSON) -> bool:
     return meta[ORDER_KEY] == SORTED_KEYS if ORDER_KEY in meta else FIRST_KEY in meta
 
 
+def get_url_rule(rules: Collection[str]) -> str:
+    return next((rule for rule in (SITE_URLS, OWN_PREFIX) if rule in rules), BARE_URLS)
+
+
 def join_rules(rules: Iterable[str]) -> str:
-    """Return the stored form of some rules, such as ``"jsonb+prefix"``."""
+    """Return the stored form of some rules, such as ``"jsonb+urls"``."""
     return "+".join(sorted(rules))
 
 

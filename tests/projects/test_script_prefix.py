@@ -2,25 +2,33 @@
 
 import pytest
 
-SETTINGS = 'ROOT_URLCONF, FORCE_SCRIPT_NAME = "urls", "/portal"\n'
+SETTINGS = 'ROOT_URLCONF, FORCE_SCRIPT_NAME = "urls", "/portal"\nMEDIA_URL = "media/"\n'
 URLS = """
     from django.urls import path
 
     urlpatterns = [path("orders/", print, name="orders")]
 """
 JOBS = """
+    from concurrent.futures import ThreadPoolExecutor
+    from threading import Thread
+
     from asgiref.sync import sync_to_async
     from celery import Celery
+    from django.core.files.storage import default_storage
     from django.urls import reverse
     from django_belay import Chunk, signals
 
     app = Celery("shop", broker="memory://")
 
     def link(name):
-        note(f"{name} {reverse('orders')}")
+        note(f"{name} {reverse('orders')} {default_storage.url('a.pdf')}")
 
     @job
     def in_thread():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(link, "pool").result()
+        thread = Thread(target=link, args=["started"])
+        thread.start(), thread.join()
         link("thread")
 
     @job
@@ -58,5 +66,15 @@ def test_links_have_the_prefix(project, isolation):
         "in_thread.enqueue(), in_loop.enqueue(), isolated.enqueue(), chunk.enqueue(), task.delay()"
     )
     project.work()
-    names = ["chunk", "isolated", "loop", *["receiver"] * 4, "sync_to_async", "task", "thread"]
-    assert sorted(project.notes()) == [f"{name} /portal/orders/" for name in names]
+    names = [
+        "chunk",
+        "isolated",
+        "loop",
+        "pool",
+        *["receiver"] * 4,
+        "started",
+        "sync_to_async",
+        "task",
+        "thread",
+    ]
+    assert sorted(project.notes()) == [f"{name} /portal/orders/ /portal/media/a.pdf" for name in names]

@@ -40,6 +40,7 @@ from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 from django_belay.records.cleanup import ERROR
 from django_belay.records.messages import find_continuation
+from django_belay.records.run_rules import SITE_URLS, get_url_rule
 from django_belay.records.step_history import Header
 from django_belay.storage.base import ChildOutcome
 from django_belay.storage.base.job_transaction import WatchedTransaction
@@ -55,6 +56,7 @@ class DurableRun:
         root: The sequence of the job's function.
         started: The monotonic time at which the job's function was called.
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
+        url_rule: The run rule about the prefix of its URLs.
         has_sorted_keys: Whether the code sees its keys sorted, and not in PostgreSQL's order.
         sees_schedule: Whether a continuation's ``ctx.job`` has the schedule of its first link.
         contexts: The job's ``ctx`` objects by class, while it runs.
@@ -74,10 +76,35 @@ class DurableRun:
     """
 
     __slots__ = (
-        "_calls", "_continuation", "_coordinators", "_ending", "_failures", "_pinned_services",
-        "_process_services", "_tokens", "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned",
-        "has_sorted_keys", "has_stopped_threads", "parked_on", "raised", "root", "run", "saved", "sees_schedule",
-        "spawned_at", "started", "succeeded", "threads", "throttles", "variables",
+        "_calls",
+        "_continuation",
+        "_coordinators",
+        "_ending",
+        "_failures",
+        "_pinned_services",
+        "_process_services",
+        "_tokens",
+        "awaited_ids",
+        "caller",
+        "contexts",
+        "debits",
+        "failed_s",
+        "has_returned",
+        "has_sorted_keys",
+        "has_stopped_threads",
+        "parked_on",
+        "raised",
+        "root",
+        "run",
+        "saved",
+        "sees_schedule",
+        "spawned_at",
+        "started",
+        "succeeded",
+        "threads",
+        "throttles",
+        "url_rule",
+        "variables",
     )  # fmt: skip
 
     def __init__(
@@ -88,6 +115,7 @@ class DurableRun:
         self.variables: Context | None = None
         self.root = CallSequence(numbers_tasks=not run.definition.uses_worker_loop)
         self.started: float | None = None
+        self.url_rule = SITE_URLS
         self.has_returned = self.has_sorted_keys = self.sees_schedule = self.has_stopped_threads = False
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
@@ -370,6 +398,12 @@ class DurableRun:
                 self._failures.append(error)
             else:
                 frames.clear_bridge_frames(error)
+
+    def follow_url_rule(self, rules: Collection[str]) -> None:
+        """Give the calling context and the job's threads the URLs that these run rules state."""
+        if follow := self.services.hooks.follow_url_rule:
+            self.url_rule = get_url_rule(rules)
+            follow(self.url_rule)
 
     def _keep_error(self, sequence: CallSequence, error: Exception) -> None:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""

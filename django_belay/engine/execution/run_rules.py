@@ -20,7 +20,7 @@ from django_belay.records.arguments import has_order, without_details
 from django_belay.records.run_rules import (
     JSONB_KEYS,
     SCHEDULE,
-    SCRIPT_PREFIX,
+    SITE_URLS,
     SORTED_KEYS,
     inherits_sorted_keys,
     join_rules,
@@ -33,12 +33,12 @@ def apply_rules(job_run: DurableRun, services: Services) -> None:
     """Follow the rules that the job's history states. If it has no calls yet, follow the current ones."""
     if job_run.has_calls and job_run.calls.stop:  # The code won't run, and the history may be unreadable.
         return
-    run, set_prefix = job_run.run, services.hooks.set_script_prefix
+    run, has_prefix = job_run.run, services.hooks.follow_url_rule is not None
     records = job_run.steps.history.steps if job_run.has_calls else None
     needs_order = not services.storage.capabilities.jsonb_order
     rules = read_rules(records.values()) if records else None
     if rules is None:
-        rules = {SCRIPT_PREFIX} if set_prefix else set()
+        rules = {SITE_URLS} if has_prefix else set()
         if inherits_schedule(run.job):
             rules.add(SCHEDULE)
         # A continuation may resume a loop at the index that an earlier link reached.
@@ -56,8 +56,8 @@ def apply_rules(job_run: DurableRun, services: Services) -> None:
     elif needs_order:
         job_run.has_sorted_keys = has_two_orders(_list_visible(run))
     job_run.sees_schedule = SCHEDULE in rules and inherits_schedule(run.job)
-    if set_prefix:
-        set_prefix(SCRIPT_PREFIX in rules)
+    if has_prefix:
+        job_run.follow_url_rule(rules)
 
 
 def _sort_keys(job_run: DurableRun) -> None:

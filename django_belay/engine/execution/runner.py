@@ -100,7 +100,7 @@ class Runner:
                 log_capture.watch()
         self.finisher = Finisher(services, submit)
         self._needs_order = not services.storage.capabilities.jsonb_order
-        self._has_rules = self._needs_order or services.hooks.set_script_prefix is not None
+        self._has_rules = self._needs_order or services.hooks.follow_url_rule is not None
         self._call = with_middleware(self._call_function, services.options.middleware)
 
     def prepare(self, job: Job, *, claimed_at: datetime) -> Run | Ack:
@@ -278,8 +278,6 @@ class Runner:
     def _run_chunk(self, run: ChunkRun) -> list[Ack]:
         """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
         members = [member for member in run.members if not member.is_interrupted]
-        if self._services.hooks.set_script_prefix:
-            self._services.hooks.set_script_prefix(True)
         for member in members:
             call_hook(self._services.hooks.job_started, JobContext(DurableRun(member, self._services)))
         started = time.perf_counter()

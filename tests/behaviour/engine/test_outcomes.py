@@ -162,18 +162,20 @@ def test_on_failure_job_uses_its_own_options(store: Storage, clock: SimClock) ->
 
 
 def test_job_is_retried_if_encryption_key_is_unavailable(store: Storage, clock: SimClock) -> None:
-    responses = [None, b"k" * 32]
+    keys: list[bytes] = []
 
     def key() -> bytes:
-        response = responses.pop(0)
-        if response is None:
+        if not keys:
             raise TimeoutError
-        return response
+        return keys[0]
 
     bench = Workbench(store, clock, encryption_keys=(key,))
     bench.define(lambda n: n, backoff=[0.0])
     bench.add(input=encrypt(b'{"n": 7}', [b"k" * 32]))
-    assert bench.run().state == "ready"
+    row = bench.run()
+    assert row.state == "ready"
+    assert row.errors[-1]["error"].startswith("Could not load the encryption key")
+    keys.append(b"k" * 32)
     assert bench.run().state == "succeeded"
 
 

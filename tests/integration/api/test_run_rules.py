@@ -128,6 +128,6 @@ def test_rules_take_a_record_only_if_they_matter_and_no_header_can_state_them(se
         return list_rule_records(handle)
 
     assert run("step", AMOUNTS) == []
-    assert run("named_step", {"a": 1}) == [RULES + "prefix"]
+    assert run("named_step", {"a": 1}) == [RULES + "urls"]
     settings.FORCE_SCRIPT_NAME = None
     assert run("named_step", AMOUNTS) == ([RULES + "jsonb"] if conf.get().journal else [])

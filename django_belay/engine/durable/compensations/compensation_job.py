@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -23,6 +23,7 @@ from django_belay.inputs import InputCodec
 from django_belay.records.cleanup import COMPENSATING, Cancellation
 from django_belay.records.compensations import get_recorded
 from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.run_rules import read_rules
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import NewStep, Storage
 
@@ -45,7 +46,9 @@ def _compensate(**_input: Any) -> None:
     assert job_run is not None
     with job_run.run.engine():
         job_run.steps.check_status()  # If the budget is exceeded, the job can still be retried with a higher one.
-        declarations, recorded = job_run.steps.retry(partial(_take_over, job_run))
+        declarations, steps = job_run.steps.retry(partial(_take_over, job_run))
+    job_run.follow_url_rule(read_rules(steps) or ())  # An undo sees the URLs that its step saw.
+    recorded = get_recorded(steps)
     for declaration in declarations:
         call = resolve(job_run.services, declaration, recorded)
         if isinstance(call, Mismatch):
@@ -67,7 +70,7 @@ def applies(storage: Storage, abort: Cancellation, job: Job) -> bool:
     return is_current or storage.find_step(job.id, COMPENSATING) is not None
 
 
-def _take_over(job_run: DurableRun) -> tuple[list[Step], dict[str, Step]]:
+def _take_over(job_run: DurableRun) -> tuple[list[Step], Sequence[Step]]:
     """Keep the aborted job from being retried and return its compensations and records, unless it was retried."""
     own, storage, now = job_run.run.job, job_run.services.storage, job_run.services.clock.now()
     abort = Cancellation.handled_by(own.kind, own.unique_key)
@@ -86,4 +89,4 @@ def _take_over(job_run: DurableRun) -> tuple[list[Step], dict[str, Step]]:
     steps = storage.get_steps(job.id)
     if declarations:
         report_child_work(storage, job, steps, abort, now)
-    return declarations, get_recorded(steps)
+    return declarations, steps
