@@ -246,6 +246,10 @@ INPUT_ZONES_KEY = _meta("$zones", "The time zones of the job's arguments.", _HID
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
 SERIAL_ANCESTOR_KEY = _meta("$serial_ancestor", "True if an ancestor is serial.", _HIDDEN, _NOT_FORKED)
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
+SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
+UNIDENTIFIED_KEY = _meta(
+    "$unidentified", "The keys of `IDENTITY_META` that a job with a key lacks.", _HIDDEN, _NOT_FORKED
+)
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 
 # The unique keys of jobs.
@@ -259,7 +263,9 @@ _key(CLEANUP + "<job>:<n>", "A cleanup job, of kind `$cleanup:<kind>`. With `:ab
 ON_FAILURE_KEY = _key("$on_failure:<job>:<handler>", "An `on_failure` job. The attempt may follow.")
 _key(CELERY_TASK + "<id>", "A Celery task.")
 BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")
-IDENTITY_PREFIX = _key("$for:<digest>:<key>", "A job with its own key and values for `IDENTITY_META`.")
+IDENTITY_PREFIX = _key(
+    "$for:<digest>:<key>", "A job with its own key, and a schema or values for `IDENTITY_META`."
+)
 _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
 
 # The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit or a receipt.
