@@ -176,9 +176,11 @@ def _find_clock_skews(storage: Storage, workers: Sequence[Worker]) -> dict[str, 
     if not reports:
         return {}
     oldest = storage.read_clock() - GONE_AFTER
-    # A heartbeat has the node's time, so allow for the skew to tell whether it is recent.
+    # A heartbeat has the time of a node that is behind, so allow for that to tell whether it is recent.
     return {
-        node.node: skew_s for node, skew_s in reports if (node.beat_at - oldest).total_seconds() >= skew_s
+        node.node: skew_s
+        for node, skew_s in reports
+        if (node.beat_at - oldest).total_seconds() >= min(skew_s, 0)
     }
 
 

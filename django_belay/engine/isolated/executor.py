@@ -18,11 +18,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
 from django_belay.contract.job import Job, Step
+from django_belay.engine.clock import SystemClock
 from django_belay.engine.endings.acks import build_release
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.isolated.crowded_queues import CrowdedQueues
@@ -67,6 +68,7 @@ class Assignment(NamedTuple):
     memory_bytes: int | None
     queues: QueueState | None  # None if the process has them already.
     steps: Sequence[Step] | None
+    clock_lead: timedelta = timedelta(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,6 +350,7 @@ class _JobProcess:
                 memory_bytes=run.definition.options.memory_bytes,
                 queues=None if queues is self._queues else queues,
                 steps=steps,
+                clock_lead=SystemClock.lead,
             )
         )
         self._queues = queues

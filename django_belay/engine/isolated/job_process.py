@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.clock import SystemClock
 from django_belay.engine.endings.exits import note_own_handler
 from django_belay.engine.endings.leftovers import note_startup_loop
 from django_belay.engine.execution.runner import Runner, get_definition
@@ -143,7 +144,7 @@ def _is_reusable(run: Run) -> bool:
 
 
 def _build_run(assignment: Assignment, services: Services, link: WorkerLink) -> Run:
-    job = assignment.job
+    job, SystemClock.lead = assignment.job, assignment.clock_lead
     run = Run(job, get_definition(services.registry.get(job.kind), job), claimed_at=assignment.claimed_at)
     run.prefetched_steps = assignment.steps
     if run.definition.options.chunk is not None:

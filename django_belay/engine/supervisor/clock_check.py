@@ -6,6 +6,7 @@ import threading
 import time
 from datetime import datetime
 
+from django_belay.engine.clock import measure_skew
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import sweeper_log
 
@@ -30,10 +31,8 @@ class ClockCheck:
     def read(self) -> datetime | None:
         """Return this node's time, or ``None`` if it differs too much from the storage backend's."""
         clock, storage = self._services.clock, self._services.storage
-        before, storage_time, after = clock.now(), storage.read_clock(), clock.now()
-        # Do not count the query's round-trip time as skew.
-        now = min(max(storage_time, before), after)
-        skew_s = (now - storage_time).total_seconds()
+        now = clock.now()  # First, because the clock may jump after it has been checked.
+        skew_s = measure_skew(clock, storage.read_clock).total_seconds()
         tolerated_s = self._services.options.lease_ttl.total_seconds() / 3
         with self._lock:
             self.skew_s = skew_s if abs(skew_s) > min(tolerated_s, MAX_UNREPORTED_S) else 0.0

@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
+from django_belay.engine.clock import LeadCheck, SystemClock
 from django_belay.engine.loop import Loop
 from django_belay.engine.processes.ipc import ChannelClosed, Message
 from django_belay.engine.processes.launcher import OrphanReaper, rss_bytes
@@ -99,6 +101,7 @@ class Supervisor:
         self._has_started = False
         self._announced: set[WorkerState] = set()
         self._listener: Listener | None = None
+        self._lead_check = LeadCheck(services.clock, services.storage.read_clock)
         self._sweeper = Sweeper(services)
         self._heartbeats = Heartbeats(services, self._pool, self._sweeper)
         self._scheduler = scheduler
@@ -168,6 +171,7 @@ class Supervisor:
             self._pool.kill_all()
             self._stop_loops()
             self._announce("stopped")
+            SystemClock.lead = timedelta(0)  # The caller may be a test.
         worker_log.info("Worker stopped.")
         return self._exit_code
 
@@ -463,6 +467,7 @@ class Supervisor:
 
     def _sync(self) -> None:
         """Reload the stored queue options and send any changes to the worker processes (§3)."""
+        self._lead_check.run()
         stored = self._services.storage.list_queues()
         self._services.queues.apply(stored)
         rows = rows_to_json(stored, node=self._options.node_name)

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import TypeAlias
 
 from django_belay.contract.job import JSON, NewJob
-from django_belay.engine.clock import Clock, SystemClock
+from django_belay.engine.clock import Clock, LeadCheck
 from django_belay.engine.enqueueing.keys import keep_former_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
@@ -26,8 +26,6 @@ JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 
 # A timestamp this far in the future comes from a wrong clock rather than normal skew.
 MAX_CLOCK_SKEW = timedelta(hours=1)
-# How far ahead of the storage backend's clock a worker may fire slots.
-MAX_LEAD = timedelta(seconds=10)
 # The shortest wait between two ticks.
 MIN_DELAY = timedelta(milliseconds=10)
 
@@ -93,8 +91,7 @@ class Scheduler:
         self._settings = dict(settings or {})
         self._interval = timedelta(seconds=interval_s)
         self._ticked_at: datetime | None = None
-        # How far this node's clock exceeded MAX_LEAD at the previous tick.
-        self._excess = timedelta(0)
+        self._lead_check = LeadCheck(clock, storage.read_clock)
         self._edits = ScheduleEdits(storage)
         self._edited_at: dict[str, datetime] = {}
         self._first_runs_since: datetime | None = None
@@ -110,10 +107,8 @@ class Scheduler:
 
     def tick(self) -> None:
         """Fire the due slots, but not future ones if this node's clock is ahead. That would delay the schedule."""
-        now = self._clock.now()
-        if type(self._clock) is SystemClock:  # A project's own clock may be ahead on purpose.
-            self._excess = max(now - self._storage.read_clock() - MAX_LEAD, timedelta(0))
-        self.fire_due(now - self._excess)
+        self._lead_check.run()
+        self.fire_due()
 
     def skip_first_runs(self) -> None:
         """Start the schedules that have never fired from now, without catching up."""
@@ -121,7 +116,7 @@ class Scheduler:
 
     def get_delay_s(self) -> float:
         """Return the time until the next tick, which is early if an interval schedule is due before it."""
-        now = self._clock.now() - self._excess
+        now = self._clock.now()
         return min([self._interval, *(max(slot - now, MIN_DELAY) for slot in self._upcoming)]).total_seconds()
 
     def fire_due(self, now: datetime | None = None) -> list[FiredSlot]:

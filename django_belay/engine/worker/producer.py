@@ -35,6 +35,7 @@ from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.engine.chunk_run import ChunkCollector
+from django_belay.engine.clock import LeadCheck
 from django_belay.engine.endings.acks import build_ack, build_start_failure
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.isolated.executor import ROOM_S, START_S
@@ -107,6 +108,7 @@ class Producer:
         # Rounds. The thread that runs one holds the lock, except in _unlocked().
         self._lock = threading.Lock()
         self._is_paused = False
+        self._lead_check = LeadCheck(services.clock, services.storage.read_clock)
         self._idle_backoff = ExponentialBackoff(options.busy_poll_s, options.idle_poll_s)
         self._has_parallel_writes = services.storage.capabilities.parallel_writes
         self.refills = Refills(slots, threads=THREADS if self._has_parallel_writes else 0)
@@ -204,6 +206,7 @@ class Producer:
 
     def _run_round(self, free: int) -> Round:
         """Claim and start jobs for ``free`` slots."""
+        self._lead_check.run()
         self._release_unconfirmed()
         round_ = self.planner.plan_round(free)
         if not round_.requested:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -448,7 +449,10 @@ def test_clock_that_jumps_ahead_fires_no_future_slot(
     """Every worker would then wait for the time of that slot."""
     monkeypatch.setattr(store, "read_clock", clock.now)
     wrong = SimClock(clock.now())
-    monkeypatch.setattr(SystemClock, "now", lambda _: wrong.now())
+    monkeypatch.setattr(SystemClock, "lead", timedelta(0))
+    monkeypatch.setattr("django_belay.engine.clock.datetime", SimpleNamespace(now=lambda _: wrong.now()))
+    timers = SimpleNamespace(time=lambda: wrong.now().timestamp(), monotonic=lambda: clock.now().timestamp())
+    monkeypatch.setattr("django_belay.engine.clock.time", timers)
     scheduler = make_scheduler(store, SystemClock(), entry(expression="@every 60s"))
     scheduler.tick()
     wrong.advance(timedelta(days=1))
