@@ -50,6 +50,23 @@ class Receipt:
         storage_for_client()  # In a TestCase, this runs the deferred writes.
         return self._get_sent().inserted is None
 
+    def confirm(self, timeout: Duration | None = None) -> None:
+        """Wait until the job has received the message.
+
+        Args:
+            timeout: The longest duration to wait, or ``None`` to wait indefinitely.
+
+        Raises:
+            JobError: The job failed, was cancelled, or did not receive the message in time.
+            NoRecipient: The job succeeded without receiving it.
+            ConfigurationError: A transaction is open.
+        """
+        results.poll_until("receive the message", self._poll_for_reading, timeout, is_notified=False)
+
+    async def aconfirm(self, timeout: Duration | None = None) -> None:
+        """Async variant of ``confirm()``. It does not occupy a thread while waiting."""
+        await results.apoll_until("receive the message", self._poll_for_reading, timeout, is_notified=False)
+
     def reply(self, timeout: Duration | None = None) -> JSON:
         """Wait until the job calls ``ctx.reply()`` for the message, and return the value.
 
@@ -61,27 +78,33 @@ class Receipt:
             NoRecipient: The job succeeded without replying.
             ConfigurationError: A transaction is open.
         """
-        reply = results.poll_until("reply", self._poll, timeout, is_notified=False)
+        reply = results.poll_until("reply", self._poll_for_reply, timeout, is_notified=False)
         return cast(Signal, reply).payload["reply"]
 
     async def areply(self, timeout: Duration | None = None) -> JSON:
         """Async variant of ``reply()``. It does not occupy a thread while waiting."""
-        reply = await results.apoll_until("reply", self._poll, timeout, is_notified=False)
+        reply = await results.apoll_until("reply", self._poll_for_reply, timeout, is_notified=False)
         return cast(Signal, reply).payload["reply"]
 
+    def _poll_for_reading(self, previous: Job | None) -> object:
+        return self._poll(_is_received, "receiving", previous)
+
+    def _poll_for_reply(self, previous: Job | None) -> object:
+        return self._poll(_find_reply, "replying to", previous)
+
     @releasing_connections()
-    def _poll(self, previous: Job | None) -> Signal | Job:
-        """Return the reply, or else the unfinished job that may still send it."""
+    def _poll(self, find: Callable[[writes.Sent], object], action: str, previous: Job | None) -> object:
+        """Return the result of ``find`` if it is true, or else the unfinished job that may still act."""
         client = storage_for_client()
         if client.session.is_in_callers_transaction():
             raise ConfigurationError(
-                "Cannot wait for a reply inside a transaction, because the job cannot see an uncommitted "
+                "Cannot wait for the job inside a transaction, because the job cannot see an uncommitted "
                 "message. Wait after the atomic() block."
             )
         sent = self._get_sent()
-        reply = _find_reply(sent)
-        if reply:
-            return reply
+        found = find(sent)
+        if found:
+            return found
         if previous is not None and time.monotonic() < self._check_job_at:
             return previous
         job, self._check_job_at = _find_recipient(sent.inbox), time.monotonic() + CHECK_JOB_S
@@ -90,11 +113,11 @@ class Receipt:
             job = _find_recipient(sent.inbox)
         if job is not None and not is_terminal(job.state):
             return job
-        reply = _find_reply(sent)
-        if reply:  # It may have replied just before it finished.
-            return reply
+        found = find(sent)
+        if found:  # It may have acted just before it finished.
+            return found
         if job is None or job.state == "succeeded":
-            raise NoRecipient("The job finished without replying to the message.")
+            raise NoRecipient(f"The job finished without {action} the message.")
         raise read_job_error(
             job.id,
             job.kind,
@@ -104,6 +127,10 @@ class Receipt:
             attempt=job.attempt,
             max_attempts=job.max_attempts,
         )
+
+
+def _is_received(sent: writes.Sent) -> bool:
+    return not storage_for_client().storage.has_message(sent.inbox, sent.message_id)
 
 
 def _find_reply(sent: writes.Sent) -> Signal | None:

@@ -37,6 +37,10 @@ class MessageStorage(Protocol):
     def find_message(self, inbox: Inbox) -> Signal | None:
         """Return the oldest message for the inbox. If there is none, delete the wake-up signal."""
 
+    @read()
+    def has_message(self, inbox: Inbox, message_id: str) -> bool:
+        """Return whether a message is still unread."""
+
     def take_message(self, lease: Lease, name: str, step: NewStep, *, now: datetime) -> bool:
         """Delete a message and record a step in one transaction.
 

@@ -74,6 +74,9 @@ class MessageMixin(SignalMixin, LineMixin):
         rows = self.session.run("find_message", params)
         return from_row(Signal, rows[0]) if rows else None
 
+    def has_message(self, inbox: Inbox, message_id: str) -> bool:
+        return bool(self.session.run("has_message", {"prefix": inbox.prefix, "message_id": message_id}))
+
     def take_message(self, lease: Lease, name: str, step: NewStep, *, now: datetime) -> bool:
         params = {**holder_params(lease), "name": name, "now": now}
         return bool(self.session.run("take_message", {**params, "step": step.name, "value": step.value}))

@@ -67,7 +67,7 @@ READS_OWN_HISTORY = {
     ),
     **because(
         "Only reading all of a job's, workflow's or inbox's entries proves that none is left, or committed late.",
-        "find_message", "find_stranded_messages", "has_incomplete_child", "has_incomplete_spawned",
+        "find_message", "find_stranded_messages", "has_incomplete_child", "has_incomplete_spawned", "has_message",
         "has_open_member", "put_message",
     ),
     **because("It must find every job that waits on a scope.", "find_waiters", "lock_rows", "put_signal"),

@@ -56,6 +56,13 @@ class MessageOperations(SignalOperations):
         delete_signal(txn, inbox.scope, MESSAGE_SIGNAL)
         return None
 
+    @locked
+    def has_message(self, txn: Transaction, inbox: Inbox, message_id: str) -> bool:
+        first = signal_key(INBOX_SCOPE, inbox.prefix)
+        return any(
+            key.endswith(f":{message_id}") for key in txn.memory.state.signals.scan(first, f"{first}z")
+        )
+
     @atomic("take_message")
     def take_message(
         self, txn: Transaction, lease: Lease, name: str, step: NewStep, *, now: datetime
