@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context
 from functools import cache, partial
+from operator import methodcaller
 from typing import Any
 
 from django.conf import LazySettings, settings
@@ -45,7 +46,7 @@ def fix_file_urls() -> None:
     """Have Django cache a relative ``MEDIA_URL`` and ``STATIC_URL`` now. They get the prefix of their first reader."""
     for name in _FILE_URLS:
         if name not in vars(settings):
-            relative, url = getattr(settings._wrapped, name), Context().run(getattr, settings, name)
+            relative, url = getattr(vars(settings)["_wrapped"], name), Context().run(getattr, settings, name)
             if url != relative:
                 _spellings[name] = url, f"/{relative}"
 
@@ -64,8 +65,6 @@ def vary_file_urls(has_prefix: Callable[[], bool]) -> None:
         vars(owner)["base_url"] = url
 
     for name in _FILE_URLS:
-        setattr(
-            LazySettings, name, property(partial(read, name, partial(LazySettings.__getattr__, name=name)))
-        )
+        setattr(LazySettings, name, property(partial(read, name, methodcaller("__getattr__", name))))
     base_url = vars(FileSystemStorage)["base_url"]
     FileSystemStorage.base_url = property(partial(read, "base_url", base_url.__get__), write)  # type: ignore[assignment]
