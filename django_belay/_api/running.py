@@ -14,8 +14,6 @@ from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.contexts.async_context import get_async_context
 from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.durable import operations  # noqa: F401 - loaded with the rest, for ctx
-from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
-from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.children.deadlocks import list_blocked
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.running_job import (
@@ -27,6 +25,7 @@ from django_belay.engine.durable.running_job import (
 )
 from django_belay.engine.durable.short_calls.next_call import was_next
 from django_belay.engine.durable.step_calls import step_call
+from django_belay.engine.durable.step_calls.argument_watch import examine_arguments
 from django_belay.engine.durable.suspension import as_timeout
 from django_belay.engine.durable.waits.answers import TIMED_OUT, AnswerWait, find_answer
 from django_belay.engine.durable.waits.branch_starts import find_start
@@ -76,18 +75,11 @@ def call_step(
             arguments = signature.bind(*args, **kwargs).arguments
     except TypeError:  # Another decorator may supply or consume arguments.
         arguments = {"*": args, **kwargs}
-    test = job_run.services.crash_test
-    examine = test.argument_class if test else Argument
     limit = None
     if definition.rate is not None:
         limit = get_limit(definition, job_run.services.options.rates, signature, arguments)
     try:
-        fingerprints, objects = {}, {}
-        for key, value in arguments.items():
-            if key not in ignored:
-                fingerprints[key] = fingerprint_argument(key, value)
-                if type(value) not in SCALARS:
-                    objects[key] = examine(value, django_values, is_self=key == "self")
+        fingerprints, objects = examine_arguments(job_run, arguments, ignored, django_values)
         invocation = definition.function, args, kwargs, ignored
         call = step_call.identify(job_run, definition, invocation, fingerprints, objects, arguments, limit)
     except Exception as failure:

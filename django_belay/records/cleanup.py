@@ -22,7 +22,7 @@ from django_belay.records.step_history import read_value
 NEEDED: Final = CLEANUP + "needed"
 #: The step that precedes the first durable call of the cleanup. Its value is the cancellation's number.
 STARTED: Final = CLEANUP + "started"
-#: The prefix of the exceptions of ``ctx.step()`` calls that the job handled. Only a cleanup job replays them.
+#: The prefix under which 1.5 and earlier kept the handled exceptions of ``ctx.step()`` calls, for a cleanup job.
 ERROR: Final = CLEANUP + "error:"
 #: The prefix of the steps that say how far a job with cleanup code got, where no other record does.
 REACHED: Final = CLEANUP + "reached:"

@@ -49,7 +49,7 @@ class Header:
         call: The name of the ``@step`` call or concurrent task, if the record describes one.
         position: The place of that call in its caller's sequence of ``@step`` calls.
         batch: If the call was made before earlier ones had started, as in ``gather()``, the number of the first.
-        arguments: The fingerprint of each argument of a ``@step`` call.
+        arguments: The fingerprint of each argument of a step. That of a ``ctx.step()`` has no ``call``.
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
         effects: What the step did to each argument that it changed or read from, other than ``changes``.
         instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
@@ -236,6 +236,17 @@ def await_until_step(name: str, occurrence: int) -> str:
 def without_until(step: str) -> str:
     """Return the name that both records of a wait share. Other names are unchanged."""
     return step.removesuffix(":until") if step.startswith(AWAIT) else step
+
+
+def name_try(step: str, number: int) -> str:
+    """Return the name of a ``ctx.step()`` call that follows ``number - 1`` handled failures of the same name."""
+    return step if number == 1 else f"{step}$try{number}"
+
+
+def without_try(call: str) -> str:
+    """Return the name that a call's result is stored under."""
+    step, marker, number = call.rpartition("$try")
+    return step if marker and number.isdecimal() else call
 
 
 def join_path(parent: str, name: str) -> str:

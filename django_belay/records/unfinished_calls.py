@@ -13,7 +13,7 @@ from django_belay.records.compensations import (
     list_declarations,
 )
 from django_belay.records.reserved import FAILED, RETRY
-from django_belay.records.step_history import Header, read_header
+from django_belay.records.step_history import Header, read_header, without_try
 
 
 def list_unanswered(errors: JSON, steps: Sequence[Step]) -> dict[str, tuple[str, ...]]:
@@ -37,7 +37,7 @@ def list_unanswered(errors: JSON, steps: Sequence[Step]) -> dict[str, tuple[str,
         calls.setdefault(call, tuple(parents))
     calls = {call: parents for call, parents in calls.items() if not harmless.get(call)}
     answered = recorded.union(iter_superseded(steps, calls, recorded))
-    return {call: parents for call, parents in calls.items() if call not in answered}
+    return {call: parents for call, parents in calls.items() if without_try(call) not in answered}
 
 
 def _list_failures(errors: JSON, steps: Sequence[Step]) -> Iterator[Sequence[str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn, ParamSpec, TypeVar, overload
@@ -67,6 +67,7 @@ class AsyncJobContext:
         *args: Any,
         cost: CostOption = None,
         atomic: bool = False,
+        ignore_args: Collection[str] = (),
         **kwargs: Any,
     ) -> T:
         """Call ``function`` and record its result, or return the result that is already recorded.
@@ -82,44 +83,10 @@ class AsyncJobContext:
                 f"Step {name!r} needs a synchronous function for atomic=True, "
                 "because Django does not support async transactions."
             )
-        job_run = self._job_run
-        steps, coordinator = job_run.steps, job_run.coordinator
-        sequence = durable.named_steps.create_sequence(job_run, name)
-        spec = durable.steps.StepSpec(name=sequence.path, cost=cost, atomic=atomic)
-        call = partial(function, *args, **kwargs)
-
-        async def await_function() -> Any:
-            value = (
-                call()
-                if _is_async(function)
-                else await durable.blocking.call_sync(lambda: sequence.call(call))
-            )
-            with sequence.entered():
-                while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
-                    value = await value
-            return value
-
-        async def body() -> Any:
-            look_up = partial(durable.named_steps.look_up, job_run, sequence)
-            recorded = look_up() if steps.is_read_only else await coordinator.call(look_up)
-            instances = durable.ctx_step_instances.find(job_run, spec.name, function, args, kwargs)
-            if recorded:
-                if instances:
-                    durable.ctx_step_instances.restore(job_run, spec.name, instances)
-                    await instances.finish_restoring()
-                if steps.is_uncharged(spec.name):
-                    await coordinator.call(partial(steps.charge_late, spec, recorded.value))
-                return recorded.value
-            with job_run.in_step(sequence, (function, args, kwargs, ())):
-                await durable.admission.admit_async(job_run, function)
-                if instances:
-                    durable.ctx_step_instances.watch(job_run, spec, instances)
-                if atomic:
-                    return await durable.blocking.call_sync(lambda: sequence.call(steps.perform, spec, call))
-                return await job_run.perform_async(spec, await_function)
-
-        job_run.calls.begin_call()
-        return await coordinator.run_step(sequence.path, body)
+        call = durable.named_steps.NamedCall(
+            self._job_run, name, function, args, kwargs, cost=cost, atomic=atomic, ignore_args=ignore_args
+        )
+        return await call.run_async()  # type: ignore[no-any-return]
 
     @must_await
     async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
@@ -282,7 +249,3 @@ def get_async_context(job_run: durable.DurableRun) -> AsyncJobContext:
     if AsyncJobContext not in job_run.contexts:
         job_run.contexts.setdefault(AsyncJobContext, AsyncJobContext(job_run))
     return job_run.contexts[AsyncJobContext]  # type: ignore[no-any-return]
-
-
-def _is_async(function: Callable[..., Any]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)

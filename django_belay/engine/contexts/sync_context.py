@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -69,11 +69,13 @@ class JobContext:
         *args: Any,
         cost: CostOption = None,
         atomic: bool = False,
+        ignore_args: Collection[str] = (),
         **kwargs: Any,
     ) -> T:
         """Call ``function`` and record its result, or return the result that is already recorded.
 
-        If the function raises, or the worker dies before the result is recorded, the next run calls it again.
+        If the job handles the function's exception and makes another durable call, later runs get that exception too.
+        The job may then call the same name again, as in a polling loop.
 
         Args:
             name: A name that is unique within the job, up to 255 characters and not starting with ``$``.
@@ -82,6 +84,7 @@ class JobContext:
             cost: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
             atomic: Commit the function's ORM writes and the step's record in one transaction, so that the
                 writes happen exactly once.
+            ignore_args: The function's parameters that are not compared between runs.
             **kwargs: Keyword arguments for the function.
 
         Returns:
@@ -89,32 +92,18 @@ class JobContext:
             To keep Python types, use ``@step``.
 
         Raises:
-            ValueError: The name is invalid.
+            ValueError: The name is invalid, or ``ignore_args`` has an unknown parameter.
+            StepMismatch: An earlier run passed other arguments under this name.
             ReplayDiverged: The name was already used in this run. The job is frozen.
             StepTooLarge: The encoded result exceeds ``MAX_STEP_BYTES``.
             ValueError: The result is not JSON-serializable. The job fails without a retry.
             ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
             Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """
-        job_run = self._job_run
-        sequence = durable.named_steps.create_sequence(job_run, name)
-
-        def body() -> Any:
-            spec = durable.steps.StepSpec(name=sequence.path, cost=cost, atomic=atomic)
-            recorded = durable.named_steps.look_up(job_run, sequence)
-            instances = durable.ctx_step_instances.find(job_run, spec.name, function, args, kwargs)
-            if recorded:
-                if instances:
-                    durable.ctx_step_instances.restore(job_run, spec.name, instances)
-                job_run.steps.charge_late(spec, recorded.value)
-                return recorded.value
-            with job_run.in_step(sequence, (function, args, kwargs, ())):
-                durable.admission.admit(job_run, function)
-                if instances:
-                    durable.ctx_step_instances.watch(job_run, spec, instances)
-                return job_run.steps.perform(spec, lambda: function(*args, **kwargs))
-
-        return job_run.run_step(sequence.path, body)  # type: ignore[no-any-return]
+        call = durable.named_steps.NamedCall(
+            self._job_run, name, function, args, kwargs, cost=cost, atomic=atomic, ignore_args=ignore_args
+        )
+        return call.run()  # type: ignore[no-any-return]
 
     def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. The newest call runs first.

@@ -28,8 +28,6 @@ from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
 from django_belay.engine.durable.concurrency.in_place import InPlace
 from django_belay.engine.durable.failures import Failure
-from django_belay.engine.durable.history.exception_records import store_exception
-from django_belay.engine.durable.history.raised_steps import mark_raised
 from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.suspension import Wait, build_suspension
 from django_belay.engine.durable.tasks import track_tasks
@@ -38,10 +36,9 @@ from django_belay.engine.limits.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
-from django_belay.records.cleanup import ERROR
 from django_belay.records.messages import find_continuation
 from django_belay.records.run_rules import SITE_URLS, get_url_rule
-from django_belay.records.step_history import Header
+from django_belay.records.step_history import without_try
 from django_belay.storage.base import ChildOutcome
 from django_belay.storage.base.job_transaction import WatchedTransaction
 
@@ -68,7 +65,6 @@ class DurableRun:
         parked_on: The waits for which the run was suspended.
         has_stopped_threads: Whether it had other threads when it was suspended. They stop at their next call.
         threads: The plain threads that it has started, once there are any.
-        raised: The ``ctx.step()`` calls that have raised. See ``mark_raised()``.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         awaited_ids: The child jobs of its current waits, if the job or an ancestor is serial.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
@@ -93,7 +89,6 @@ class DurableRun:
         "has_sorted_keys",
         "has_stopped_threads",
         "parked_on",
-        "raised",
         "root",
         "run",
         "saved",
@@ -123,7 +118,6 @@ class DurableRun:
         self.threads: Threads | None = None
         self.failed_s = 0.0
         self.parked_on: Sequence[Wait[object]] = ()
-        self.raised: dict[str, str] = {}
         self.awaited_ids: Collection[int] = ()
         self.saved: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
@@ -231,8 +225,6 @@ class DurableRun:
         self._ending = run_end.record(
             self._ending, self.calls, self.run, self.services, self.parked_on, self.has_stopped_threads
         )
-        if self.raised and not self.run.is_interrupted:
-            mark_raised(self.raised, self.steps.history, self.run, self.services)
         if self.throttles:
             self.throttles.join_lines(error, self.parked_on, self.run, self.services, self.write)
         if self._ending.resumption is Resumption.AT_ONCE:
@@ -374,11 +366,7 @@ class DurableRun:
             if isinstance(error, Exception):
                 self.release_later(error)
             log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
-            if sequence.header is None and isinstance(error, Exception):
-                self.raised.setdefault(sequence.path, self.steps.history.get_last_call())
-            self.steps.untrack_name(sequence.path)
-            if isinstance(error, Exception) and self.steps.defers_cancel and sequence.header is None:
-                self._keep_error(sequence, error)
+            self.steps.untrack_name(without_try(sequence.path))
             raise
         finally:
             self.run.running_steps.pop(sequence.path, None)
@@ -404,14 +392,6 @@ class DurableRun:
         if follow := self.services.hooks.follow_url_rule:
             self.url_rule = get_url_rule(rules)
             follow(self.url_rule)
-
-    def _keep_error(self, sequence: CallSequence, error: Exception) -> None:
-        """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
-        if ERROR + sequence.path not in self.steps.history.steps:
-            header = Header(parents=sequence.parents[:-1])
-            self.calls.deferred.add(
-                ERROR + sequence.path, header, store_exception(error, self.run, self.services)
-            )
 
     async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""

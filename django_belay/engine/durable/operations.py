@@ -10,7 +10,7 @@ from django_belay.engine.durable.concurrency import blocking
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history import steps
 from django_belay.engine.durable.short_calls import continuation, events, recorded_time
-from django_belay.engine.durable.step_calls import admission, ctx_step_instances, named_steps
+from django_belay.engine.durable.step_calls import named_steps
 from django_belay.engine.durable.waits import messages, races, signal_waits, timers
 from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
 from django_belay.engine.limits import debits
@@ -20,14 +20,12 @@ from django_belay.engine.services import Services
 __all__ = [
     "DurableRun",
     "Services",
-    "admission",
     "blocking",
     "child_calls",
     "child_jobs",
     "child_waits",
     "compensations",
     "continuation",
-    "ctx_step_instances",
     "debits",
     "events",
     "log_capture",

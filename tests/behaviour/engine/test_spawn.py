@@ -385,12 +385,14 @@ def test_woken_parent_does_not_run_until_all_children_finish(bench: Workbench) -
 
 def test_parent_that_caught_the_error_of_a_step_does_not_run_for_each_child(bench: Workbench) -> None:
     calls: list[int] = []
+    runs: list[int] = []
 
     def notify() -> None:
         calls.append(1)
         raise ConnectionError
 
     def parent(ctx: JobContext) -> Any:
+        runs.append(1)
         with suppress(ConnectionError):
             ctx.step("notify", notify)
         return ctx.map_children("fan", "double", inputs(3))
@@ -398,7 +400,7 @@ def test_parent_that_caught_the_error_of_a_step_does_not_run_for_each_child(benc
     job_id = add_parent(bench, parent)
     run_all(bench)
     assert result(bench, job_id) == [0, 2, 4]
-    assert len(calls) == 2
+    assert (len(runs), len(calls)) == (2, 1)
 
 
 def test_signal_resumes_parent_with_unfinished_children(bench: Workbench) -> None:

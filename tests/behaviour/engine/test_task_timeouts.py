@@ -108,18 +108,24 @@ def test_anyio_deadline_around_a_wait_is_rejected(driver, wrap):
     assert "ctx.first()" in row.errors[0]["error"]
 
 
-def test_retry_runs_a_named_step_that_a_timeout_cancelled(driver):
+@pytest.mark.parametrize(("is_handled", "expected"), [(False, ["page"]), (True, "notified")])
+def test_retry_runs_a_named_step_that_a_timeout_cancelled_unless_that_was_handled(
+    driver, is_handled, expected
+):
     async def job(ctx):
-        limit, delay = (0.03, 60) if ctx.attempt == 1 else (60, 0)
+        limit, delay = (0.03, 60) if ctx.attempt == 1 or is_handled else (60, 0)
         try:
             async with asyncio.timeout(limit):
-                return await asyncio.gather(ctx.step("fetch", asyncio.sleep, delay, "page"))
+                return await asyncio.gather(ctx.step("fetch", lambda: asyncio.sleep(delay, "page")))
         except TimeoutError:
-            pass
-        await ctx.step("notify", str)
-        raise ConnectionError
+            if not is_handled:
+                raise
+        result = await ctx.step("notify", str, "notified")
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return result
 
-    assert driver.deploy(job).finish() == ["page"]
+    assert driver.deploy(job).finish() == expected
 
 
 def test_timeout_cancels_the_same_concurrent_steps_in_every_run(driver):

@@ -406,8 +406,8 @@ def break_engine(monkeypatch, path, error):
     ("function", "path", "error"),
     [
         (released, "step_calls.recorded_call.RecordedCall._check_history", AttributeError),
-        (released, "step_calls.recorded_call.RecordedCall._restore_instances", TypeError),
-        (released, "step_calls.ctx_step_instances.find", KeyError),
+        (released, "step_calls.recorded_call.RecordedCall._replay_result", TypeError),
+        (released, "step_calls.named_steps.examine_arguments", KeyError),
         (released, "waits.signal_waits.SignalWait.poll", IndexError),
         (released, "waits.signal_waits.SignalWait.find", Unavailable),
         (released, "calls.path_checks.check_park", AssertionError),

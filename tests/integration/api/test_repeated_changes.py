@@ -33,7 +33,10 @@ def run_action(value, action):
 
 
 change = step(max_attempts=1)(run_action)
-CALLS = {"step": lambda ctx, *args: change(*args)}
+CALLS = {
+    "step": lambda ctx, *args: change(*args),
+    "named": lambda ctx, value, action: ctx.step(str(action.__qualname__), run_action, value, action),
+}
 each_call = pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 
 

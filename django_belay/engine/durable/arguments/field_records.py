@@ -61,10 +61,11 @@ class FieldRecords:
         header = read_header(step)
         if header is None:
             return None
-        is_named = step.name.startswith(SAVED)
-        record = self.load(read_value(step) if is_named else header.instances)
-        call = header.parents[-1] if is_named else header.call
-        return CallRecord(call, header, record, not step.name.startswith(RETRY)) if record else None
+        is_in_value = step.name.startswith(SAVED) and header.arguments is None  # As in 1.5 and earlier.
+        record = self.load(read_value(step) if is_in_value else header.instances)
+        if record is None:
+            return None
+        return CallRecord(header.call or header.parents[-1], header, record, not step.name.startswith(RETRY))
 
     def read_unrecorded(self) -> InstanceFields | None:
         """Read the signal. This blocks."""

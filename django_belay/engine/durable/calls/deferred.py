@@ -111,8 +111,9 @@ class DeferredRecords:
     def __contains__(self, record: DeferredRecord) -> bool:
         return record in self._held
 
-    def withdraw(self, record: DeferredRecord) -> None:
-        self._held.pop(record, None)
+    def is_pending(self, name: str) -> bool:
+        """Return whether a record is held or about to be written."""
+        return any(record.name == name for record in (*self._held, *self.caught))
 
     def drop(self, parent: str) -> None:
         """Discard the deferred records inside a step whose function has ended."""

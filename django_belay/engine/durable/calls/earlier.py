@@ -14,6 +14,7 @@ from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.history.earlier_calls import EarlierCall, Kind
+from django_belay.records.reserved import FAILED
 from django_belay.records.step_history import read_value
 
 if TYPE_CHECKING:
@@ -35,8 +36,11 @@ def note_settled(calls: Calls, job: Job) -> dict[str, str]:
     """
     if calls.pool_calls:
         return {}
-    named = (name for name in list(calls.numbering.named) if name not in calls.sequence.parents)
-    return {"settled": _identify_failure(job)} if all(name in calls.history.steps for name in named) else {}
+    for name, sequence in list(calls.numbering.named.items()):
+        has_outcome = name in calls.history.steps or FAILED + sequence.path in calls.history.steps
+        if not (has_outcome or sequence.path in calls.sequence.parents):
+            return {}
+    return {"settled": _identify_failure(job)}
 
 
 def is_settled(calls: Calls, child: EarlierCall, job: Job) -> bool:
@@ -62,7 +66,7 @@ def iter_held_up(sequence: CallSequence, runner: object) -> Iterator[CallSequenc
     """Yield a sequence and those around it, as long as they can't continue before a call in ``runner`` has ended.
 
     An earlier run of the same code can't have made a later call in one of them. The walk ends at a pool thread, whose
-    submitter may continue, and at a ``ctx.step()``, which runs again if the job has caught its error.
+    submitter may continue, and at a ``ctx.step()``, which has no position.
     """
     for outer in sequence.chain():
         owner = outer.owner

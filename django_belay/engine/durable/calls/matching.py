@@ -252,6 +252,7 @@ class Calls:
         for name in self.history.nested_in(parent):
             self.steps.untrack_name(name)
             self.numbering.named.pop(name, None)
+            self.numbering.failed_tries.pop(name, None)
 
     def patched(self, name: str) -> bool:
         """Record and return whether to run the new code."""

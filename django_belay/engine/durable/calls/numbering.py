@@ -17,7 +17,8 @@ class Numbering:
     """The names and numbers that one run has given out.
 
     Attributes:
-        named: The sequences of the run's ``ctx.step()`` calls, by name.
+        named: The sequence of the latest ``ctx.step()`` call of each name.
+        failed_tries: The number of the last call of each such name that has failed.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         lock: Held to count a call in a sequence, which threads can share.
     """
@@ -25,6 +26,7 @@ class Numbering:
     def __init__(self, steps: Steps, root: CallSequence) -> None:
         self._steps, self._root = steps, root
         self.named: dict[str, CallSequence] = {}
+        self.failed_tries: dict[str, int] = {}
         self.spawn_of_child: dict[int, str] = {}
         self.lock = threading.Lock()
         self._highest: dict[str, int] = {}

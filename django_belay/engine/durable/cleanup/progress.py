@@ -16,7 +16,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import is_reserved
 from django_belay.records.cleanup import ERROR, HELD, NEEDED, REACHED, STARTED
 from django_belay.records.reserved import AWAIT, FAILED, FORCED, RETRY, SLEEP, SPAWN, WOKE
-from django_belay.records.step_history import read_header, read_value, without_until
+from django_belay.records.step_history import read_header, read_value, without_try, without_until
 
 
 def find_last_outcome(steps: Sequence[Step]) -> int | None:
@@ -63,7 +63,7 @@ def find_stop(job: Job, steps: Sequence[Step]) -> int | None:
         if is_cleanup is None or step in around_last:
             continue
         # An unfinished step of another task will get Cancel. One in a synchronous race may have lost.
-        has_outcome = not records.keys().isdisjoint((step, FAILED + step, ERROR + step))
+        has_outcome = not records.keys().isdisjoint((without_try(step), FAILED + step, ERROR + step))
         if not has_outcome and "ctx.first#" not in step:
             return None
     return last_index

@@ -53,6 +53,7 @@ from django_belay.engine.durable.concurrency.timeouts import Timeouts
 from django_belay.engine.durable.suspension import Wait, prepare_to_park
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
 from django_belay.records.reserved import FAILED, TIMED_OUT
+from django_belay.records.step_history import without_try
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.durable_run import DurableRun
@@ -156,9 +157,6 @@ class Coordinator:
                 value = await body()
             except (Park, Snooze) as request:
                 await self.suspend(request, name)
-            except asyncio.CancelledError:
-                self._timeouts.note_cancelled(name)
-                raise
             except Exception as error:
                 self._job_run.run.note_engine_error(error)
                 await self._wait_to_observe(self._if_recorded(record), name)
@@ -183,7 +181,7 @@ class Coordinator:
     def _get_record_name(self, step: str) -> str:
         """Return the name of the record that has a step's outcome, or that will have it if the step succeeds."""
         failure = FAILED + step
-        return failure if failure in self._calls.history.steps else step
+        return failure if failure in self._calls.history.steps else without_try(step)
 
     def _if_recorded(self, record: str) -> str | None:
         """Return the name if the record exists. A new failure, for one, is recorded only after it is handled."""
@@ -544,7 +542,7 @@ class Coordinator:
         if not is_open and self.activity.may_continue(has_timeout=self._has_timeout()):
             return self._get_tick()
 
-        # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
+        # An outcome that has no record may lead to this one: a sleep or a failed ctx.step() in an older history.
         if await self._end_implied_wait():
             return 0
         unrecorded = [entry for entry in self._queue if self._may_overtake_replay(entry.call)]

@@ -15,7 +15,6 @@ from django_belay._compat.event_loop import (
     list_due_timers,
 )
 from django_belay.engine.durable import tasks
-from django_belay.engine.durable.calls.deferred import DeferredRecord
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.concurrency.activity import JobActivity
 from django_belay.engine.durable.concurrency.dependencies import Task, is_working
@@ -31,7 +30,6 @@ class Timeouts:
         self._seen: dict[int, asyncio.TimerHandle] = {}
         self._alarms: dict[int, asyncio.Handle] = {}
         self._wake = lambda _: notify()
-        self._last: DeferredRecord | None = None
         self.creators: WeakSet[Task] = WeakSet()
 
     def watch(self) -> None:
@@ -61,11 +59,6 @@ class Timeouts:
         while self._alarms:
             self._alarms.popitem()[1].cancel()
 
-    def note_cancelled(self, step: str) -> None:
-        """Forget a timeout that has cancelled a ``ctx.step()`` call, because a retry makes that call again."""
-        if self._last and step in self._calls.numbering.named:
-            self._calls.deferred.withdraw(self._last)
-
     def _note(self, timer: asyncio.TimerHandle, timeout: tasks.TimedTask) -> None:
         calls, history, sequence = self._calls, self._calls.history, timeout.sequence
         self._notify()
@@ -78,7 +71,7 @@ class Timeouts:
         history.used.add(name)
         if name not in history.steps:
             header = Header(parents=sequence.parents, observed=history.locate_outcome())
-            self._last = calls.deferred.add(name, header, None, sequence=sequence)
+            calls.deferred.add(name, header, None, sequence=sequence)
 
     def _is_in_race(self, timeout: tasks.TimedTask) -> bool:
         """Return whether a task waits for an outcome, and not for its own step or work, or in the background."""

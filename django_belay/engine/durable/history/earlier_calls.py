@@ -59,6 +59,7 @@ from django_belay.records.step_history import (
     find_marked_step,
     read_value,
     split_position,
+    without_try,
     without_until,
 )
 
@@ -188,7 +189,8 @@ class EarlierCalls:
         """Return whether a call was made by a step's attempt that has ended. The next may take another branch."""
         history = self._history
         for parent in call.parents:
-            if parent in history.steps or FAILED + parent in history.steps or parent in history.bypassed:
+            has_outcome = without_try(parent) in history.steps or FAILED + parent in history.steps
+            if has_outcome or parent in history.bypassed:
                 return True
             retries = (name for name in history.nested_in(parent) if name.startswith(f"{RETRY}{parent}:"))
             if any(history.get_position(name) > history.get_position(call.record) for name in retries):

@@ -31,7 +31,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.step_history import Header, described_steps, read_header, without_until
+from django_belay.records.step_history import Header, described_steps, read_header, without_try, without_until
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
@@ -97,7 +97,8 @@ class History:
             header = self.headers[step.name] = read_header(step)
             self._index(step, header)
             if header:
-                if self.version is None:
+                # The header of a ctx.step() says nothing of the rules for the calls before it.
+                if self.version is None and (header.call or header.arguments is None):
                     self.version = header.version
                 if header.observed:
                     self.placed[step.name] = header.observed
@@ -216,7 +217,9 @@ class History:
     def inside_finished(self) -> set[str]:
         """The records inside steps whose functions do not run again."""
         finished = [
-            step for step in list(self._nested) if step in self.headers or FAILED + step in self.headers
+            step
+            for step in list(self._nested)
+            if without_try(step) in self.headers or FAILED + step in self.headers
         ]
         names = {name for step in finished for name in self._nested[step] if name != FAILED + step}
         return names | {f"{name}:until" for name in names}

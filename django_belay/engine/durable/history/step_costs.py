@@ -64,9 +64,11 @@ class StepCosts(StepRecords):
         steps = self.history.steps
         return f"{COST}{name}:1" in steps or f"{TRANSACTION}{name}:1" in steps
 
-    def record_detail(self, marker: str, name: str, value: Any) -> None:
-        """Record something about a step that has returned. This never stops the run before the step's own record."""
-        self._write_marker(marker, name, FREE, value)
+    def record_header(self, marker: str, header: Header) -> None:
+        """Record the header of a step that has returned. This never stops the run before the step's own record."""
+        step = NewStep(name=marker, value=envelope.encode(header.wrap(None)))
+        with self.write_lock:
+            self._remember(step, self._write(step).value, header)
 
     def _note_cost_error(self, name: str, cause: Exception) -> Fail:
         error = Halt(

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
-from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
@@ -24,12 +24,28 @@ from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.step_calls import argument_checks
 from django_belay.engine.durable.step_calls.new_instances import LOST, find_new_instances, select_instances
+from django_belay.engine.hooks import DjangoValues
 from django_belay.exceptions import InvalidInput, StepTooLarge
 from django_belay.records.step_history import Header
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
 #: Raises ``StepMismatch``, given the problem and the advice.
 RaiseMismatch = Callable[[str, str], NoReturn]
+
+
+def examine_arguments(
+    job_run: DurableRun, values: Mapping[str, object], ignored: Collection[str], django: DjangoValues | None
+) -> tuple[dict[str, str], dict[str, Argument]]:
+    """Return the fingerprint of each argument, and the arguments that it doesn't describe fully."""
+    test = job_run.services.crash_test
+    examine = test.argument_class if test else Argument
+    fingerprints, objects = {}, {}
+    for key, value in values.items():
+        if key not in ignored:
+            fingerprints[key] = fingerprint_argument(key, value)
+            if type(value) not in SCALARS and django:
+                objects[key] = examine(value, django, is_self=key == "self")
+    return fingerprints, objects
 
 
 def watch_arguments(

@@ -1,0 +1,26 @@
+"""Continue the ``ctx.step()`` calls of 1.5 and earlier, which recorded neither their arguments nor their failures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from django_belay.contract.job import Step
+from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.step_calls.argument_watch import ArgumentWatch, watch_arguments
+from django_belay.records.step_history import Header, read_value
+
+
+def has_later_tries(history: History, step: str) -> bool:
+    """Return whether a step that has failed has further records. All tries of a name counted their calls together."""
+    return history.is_older_than(3) and any(history.unused(step))
+
+
+def restore_instances(
+    job_run: DurableRun, step: str, record: Step, values: Iterable[object]
+) -> ArgumentWatch | None:
+    """Restore the fields in a ``$saved:`` record's value. It has only the instances that are among ``values``."""
+    watch = watch_arguments(job_run, step, restore_instances, {}, values)
+    if watch:
+        watch.restore(Header(instances=read_value(record)))
+    return watch
