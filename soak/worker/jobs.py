@@ -64,7 +64,10 @@ def awaiter(ctx: JobContext) -> dict[str, Any]:
 @job(kind="Soak.Budget", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def budget(ctx: JobContext) -> None:
     for number in range(1, 6):
-        ctx.step(f"b{number}", record_effect, ctx.id, f"b{number}", ctx.attempt, cost=Cost(usd="0.20"))
+        name = f"b{number}"
+        ctx.step(
+            name, record_effect, ctx.id, name, ctx.attempt, cost=Cost(usd="0.20"), ignore_args=["attempt"]
+        )
 
 
 @job(kind="Soak.Uni", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
