@@ -26,7 +26,7 @@ from datetime import datetime
 from typing import Any, Literal, Unpack, cast
 
 from django_belay import conf
-from django_belay._api import control, divergences, enqueue, messages
+from django_belay._api import addresses, control, divergences, enqueue, messages
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.control import (
@@ -57,7 +57,7 @@ from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
 from django_belay.parsing.durations import Duration
 from django_belay.records.messages import get_first_id
 from django_belay.registry import JobOptions, registry
-from django_belay.storage.base import Controlled, JobFilter, QueueStats, continuations
+from django_belay.storage.base import Controlled, JobFilter, QueueStats
 
 __all__ = [
     "Controlled",
@@ -301,7 +301,7 @@ def find(address: int | str) -> JobHandle | None:
     An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
     """
     address = messages.check_address(address)
-    job = continuations.find_job(storage_for_client().storage, enqueue.qualify_address(address))
+    job = addresses.find_job(addresses.qualify_address(address))
     return None if job is None else JobHandle.of_job(job)
 
 

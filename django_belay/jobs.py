@@ -17,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async_method
+from django_belay._api.boundary import find_running_job
 from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many
 from django_belay._api.messages import Receipt, send_message
 from django_belay._api.options import (
@@ -32,6 +33,7 @@ from django_belay.contract.pydantic_models import is_model
 from django_belay.contract.validation import check_name
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
+from django_belay.engine.enqueueing.identity import require_decision
 from django_belay.exceptions import ConfigurationError
 from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.inputs import InputCodec, ModelInputCodec
@@ -168,6 +170,8 @@ class JobFunction(Generic[P, R_co]):
         """
         now = conf.clock().now()
         jobs = without_caller([self._builder(now).make(args, kwargs)])
+        if find_running_job() is None:  # A job may be repeating a recorded enqueue.
+            require_decision(jobs, conf.get())
 
         def insert() -> JobHandle:
             return JobHandle.of_insertion(insert_many(jobs, now))

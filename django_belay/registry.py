@@ -32,7 +32,8 @@ class Shared:
     Attributes:
         key: The key, as you would give it without this class.
         across: With ``"kinds"``, a job of another kind that holds this unique key makes the call a duplicate,
-            instead of raising ``KeyConflict``.
+            instead of raising ``KeyConflict``. With ``"schemas"``, all schemas of django-tenants have the same
+            unique, debounce or serial key. Pass a list for both.
     """
 
     key: str | Callable[..., str] | Literal[True] = field(kw_only=False)

@@ -21,9 +21,11 @@ from django_belay._api import enqueue
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.cron_job import (
     HostedSchedule,
+    assign_schema,
     build_job,
     encode_options,
     external_schedule_error,
+    get_meta,
     get_settings_schedules,
     is_external,
     split_details,
@@ -37,12 +39,14 @@ from django_belay.contract.json_value import dumps, json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
+from django_belay.engine.enqueueing.identity import is_undecided, require_decision
 from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit, track_first_runs
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.parsing.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
 from django_belay.records.reserved import INPUT_ZONES_KEY
+from django_belay.records.tenancy import get_schema
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow, Storage
 
@@ -92,6 +96,7 @@ class Schedule:
         scheduler: The framework whose scheduler fires the schedule, such as "Celery".
         has_expression: Whether ``expression`` gives the times. Otherwise it only describes them, and
             ``next_run`` is an estimate or ``None``.
+        schema: The tenant's schema in which the jobs run, or ``None`` for the public schema.
     """
 
     name: str
@@ -111,6 +116,7 @@ class Schedule:
     is_external: bool = False
     scheduler: str | None = None
     has_expression: bool = True
+    schema: str | None = None
 
 
 def get(name: str) -> Schedule:
@@ -144,6 +150,7 @@ def put(
     input: Mapping[str, Any] | None = None,
     *,
     timezone: str | None = None,
+    schema: str | None = None,
     catch_up: CatchUp | None = None,
     paused: bool | None = None,
     **options: Any,
@@ -161,6 +168,8 @@ def put(
         timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``
             sets for this schedule, or UTC. Unless ``TIME_ZONE`` is UTC, an expression with a fixed hour or
             day needs one.
+        schema: With django-tenants, the schema in which the jobs run. A new schedule needs one unless you create
+            it in the public schema, and an existing one keeps its own.
         catch_up: Which missed slots to enqueue: ``"latest"`` (the default), ``"all"`` or ``"none"``.
         paused: Whether the schedule is paused. ``None`` keeps the current value.
         **options: The job's ``queue``, ``priority``, ``max_attempts``, ``partition_key``, ``meta`` or
@@ -172,7 +181,7 @@ def put(
         InvalidInput: The input does not match the job's signature or cannot be stored.
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
-    row = _build_row(name, expression, kind, input, timezone, catch_up, paused, options)
+    row = _build_row(name, expression, kind, input, timezone, schema, catch_up, paused, options)
     existing = _Schedules.read().rows.get(name)
     if existing is None or _comparable(existing) != _comparable(row):
         track_first_runs(_storage(), _now())  # The first worker may start after the schedule's first slot.
@@ -187,12 +196,13 @@ def check(
     input: Mapping[str, Any] | None = None,
     *,
     timezone: str | None = None,
+    schema: str | None = None,
     catch_up: CatchUp | None = None,
     paused: bool | None = None,
     **options: Any,
 ) -> Schedule:
     """Validate the arguments as ``put()`` does, and return the schedule without storing it."""
-    row = _build_row(name, expression, kind, input, timezone, catch_up, paused, options)
+    row = _build_row(name, expression, kind, input, timezone, schema, catch_up, paused, options)
     entries = _Schedules.read()
     return _Schedules(entries.settings, {**entries.rows, name: row}).get(name)
 
@@ -317,6 +327,7 @@ class _Schedules:
             is_external=is_external(entry),
             scheduler=hosted.scheduler if hosted else None,
             has_expression=hosted is None or hosted.has_expression,
+            schema=get_schema(get_meta(entry)),
         )
 
     def _origin(self, name: str) -> Origin:
@@ -353,6 +364,7 @@ def _build_row(
     kind: str | JobFunction[..., Any],
     input: Mapping[str, Any] | None,
     timezone: str | None,
+    schema: str | None,
     catch_up: CatchUp | None,
     paused: bool | None,
     options: dict[str, Any],
@@ -379,6 +391,9 @@ def _build_row(
         timezone=None if timezone is None else str(find_zone(timezone)),
         catch_up=catch_up,
     )
+    row = assign_schema(row, schema, existing)
+    if is_undecided(conf.get()):
+        require_decision([build_job(row, _now())], conf.get())
     if not isinstance(kind, str):
         return to_stored(row, kind.definition.codec.find_zones((), input or {}))
     # JSON has no zones, so an edit that leaves the input as it is keeps them.

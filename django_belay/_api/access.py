@@ -14,7 +14,7 @@ from django.db import connections
 from django.http import HttpRequest
 
 from django_belay import conf
-from django_belay.db import tenants
+from django_belay.conf import tenants
 
 
 def find_untrusted_schema(request: HttpRequest | None = None) -> str | None:

@@ -10,6 +10,7 @@ from typing import Any
 from django_belay import conf
 from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._api.options import merge_options
+from django_belay.conf import tenants
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
@@ -22,7 +23,8 @@ from django_belay.inputs.order import restore_order
 from django_belay.inputs.zones import Zones
 from django_belay.parsing.durations import to_timedelta
 from django_belay.records.arguments import encode_zones, get_details, without_details
-from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY
+from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY, SCHEMA_KEY
+from django_belay.records.tenancy import get_schema
 from django_belay.registry import JobDefinition, JobOptions, Shared, Unique, get_key, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
 from django_belay.storage.base.runtime import PAUSE_KEY
@@ -140,7 +142,8 @@ def encode_options(entry: CronRow) -> dict[str, Any]:
 def build_job(entry: CronRow, now: datetime) -> NewJob:
     """Build the job that a schedule enqueues, without assigning it a slot.
 
-    An unregistered kind is assumed to belong to another SDK, and its input is used unchanged.
+    An unregistered kind is assumed to belong to another SDK, and its input is used unchanged. ``META`` functions and
+    keys see the schedule's schema, whichever schema the caller is in.
 
     Raises:
         InvalidCron: The kind or options are invalid.
@@ -149,8 +152,46 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     """
     entry, details = split_details(entry)
     # Without a description, a stored input has only the backend's order.
-    job = _build_job(entry, now, has_order=entry.updated_at is None or INPUT_ORDER_KEY in details)
+    with tenants.use_schema(get_schema(get_meta(entry))):
+        job = _build_job(entry, now, has_order=entry.updated_at is None or INPUT_ORDER_KEY in details)
     return replace(job, meta=details | job.meta) if details else job
+
+
+def get_meta(entry: CronRow) -> dict[str, Any]:
+    """Return a schedule's ``meta``, or an empty one if it is invalid."""
+    meta = entry.opts.get("meta") if isinstance(entry.opts, Mapping) else None
+    return dict(meta) if isinstance(meta, Mapping) else {}
+
+
+def assign_schema(row: CronRow, schema: str | None, existing: CronRow | None) -> CronRow:
+    """Return the row of a ``put()`` with the schema in which its jobs run, or raise ``InvalidCron``.
+
+    The caller's schema is no default, because a migration or an operator may be in any.
+    """
+    if not tenants.has_schemas():
+        if schema is not None:
+            raise InvalidCron("A schedule can have a schema only if the project uses django-tenants.")
+        return row
+    public, meta, stored = tenants.get_public_schema(), get_meta(row), get_meta(existing) if existing else {}
+    if schema is None and SCHEMA_KEY in meta:
+        schema = get_schema(meta) or public
+    if SCHEMA_KEY in stored:
+        own = get_schema(stored) or public
+        if schema not in (None, own):
+            raise InvalidCron(
+                f"Schedule {row.name!r:.80} runs in the schema {own!r}. All schemas share the names of schedules, "
+                "so choose another name, or delete that schedule first."
+            )
+        schema = own
+    elif schema is None and existing is not None:
+        return row
+    elif schema is None:
+        schema = tenants.get_current_schema() or public
+        if schema != public and schema not in meta.values():  # The project may store the schema itself.
+            raise InvalidCron(
+                f"A schedule that is created in a tenant's schema must name its schema: {schema!r} or {public!r}."
+            )
+    return replace(row, opts=tenants.add_schema(row.opts, check_name("schema", schema, InvalidCron)))
 
 
 def _build_job(entry: CronRow, now: datetime, *, has_order: bool) -> NewJob:

@@ -15,15 +15,18 @@ from django.utils.crypto import salted_hmac
 
 from django_belay import conf
 from django_belay._api import saved_models
+from django_belay._api.addresses import KEY_READER
 from django_belay._api.boundary import find_running_job, running, writes
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.enqueueing.keys import Decode, get_identity, keep_former_keys, qualify
-from django_belay.engine.enqueueing.rows import RowBuilder, collect_meta, count_named_objects, wrap_insert
-from django_belay.exceptions import InvalidInput, Unavailable
+from django_belay.engine.enqueueing.former_keys import keep_former_keys
+from django_belay.engine.enqueueing.identity import require_decision
+from django_belay.engine.enqueueing.keys import Decode
+from django_belay.engine.enqueueing.rows import RowBuilder, count_named_objects, wrap_insert
+from django_belay.exceptions import InvalidInput
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, JobOptions, registry
@@ -46,23 +49,6 @@ def make_row_builder(
     return RowBuilder(
         kind, options, conf.get(), conf.meta_sources(), now, decode, named_objects=named_objects
     )
-
-
-def qualify_address(address: int | str) -> int | str:
-    """Return a job's ID, or the stored form of a unique key for the caller's ``IDENTITY_META`` values."""
-    if isinstance(address, str) and conf.get().identity_meta:
-        return qualify(address, get_identity(collect_meta(conf.meta_sources()), conf.get()))
-    return address
-
-
-def find_held_keys(keys: list[str]) -> list[str]:
-    """Return the unique keys that are in use. An enqueue through the outbox does not wait for the answer."""
-    client = storage_for_client()
-    if not client.outbox:
-        return client.storage.find_held_keys(keys)
-    with suppress(Unavailable):
-        return client.outbox.call_owner(lambda owner: owner.find_held_keys(keys))
-    return []
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
@@ -138,14 +124,14 @@ def insert_many(
     """
     caller = find_running_job()
     if caller is None or not jobs:
+        require_decision(jobs, conf.get())
         return insert_rows(jobs, now, **options)
     insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     call = caller.begin_enqueue(jobs, jobs[0].workflow_id if is_random_id else None)
-    if call is None:
-        return insert(jobs)
-    if call.is_recorded:
+    if call is not None and call.is_recorded:
         return _replay_enqueue(call, insert, jobs)
-    return _make_new_enqueue(call, insert, jobs)
+    require_decision(jobs, conf.get())
+    return insert(jobs) if call is None else _make_new_enqueue(call, insert, jobs)
 
 
 def _replay_enqueue(
@@ -228,7 +214,7 @@ def insert_rows(
     """
     if not jobs:
         return Insertion([])
-    client, jobs = storage_for_client(), keep_former_keys(jobs, find_held_keys)
+    client, jobs = storage_for_client(), keep_former_keys(jobs, KEY_READER)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
         if then is None:

@@ -10,8 +10,9 @@ from typing import Any, TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
+from django_belay._api.addresses import KEY_READER, choose_address, qualify_address
 from django_belay._api.boundary import find_running_job, writes
-from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_enqueued
+from django_belay._api.enqueue import send_job_enqueued
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
 from django_belay.contract.lazy import resolve_lazy
@@ -19,7 +20,8 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.engine.enqueueing.keys import keep_former_keys, list_versions
+from django_belay.engine.enqueueing.former_keys import keep_former_keys, list_versions
+from django_belay.engine.enqueueing.identity import require_decision
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration
 from django_belay.records.encrypted_errors import read_job_error
@@ -179,7 +181,8 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if sender is None or not sender.accepts_calls:
         return _send(to, payload, key)
     job = sender.row
-    addresses = list_versions(to.unique_key or "") if isinstance(to, NewJob) else [to()]
+    target = (to.unique_key or "") if isinstance(to, NewJob) else to()
+    addresses = list(map(str, list_versions(target))) if isinstance(target, str) else [target]
 
     def get_key(call: str) -> str:
         return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key
@@ -195,8 +198,8 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
 
 def _build(to: Recipient, payload: JSON, key: str | None) -> writes.Send:
     if isinstance(to, NewJob):
-        [to] = keep_former_keys([to], find_held_keys)
-    target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (to(), None)
+        [to] = keep_former_keys([to], KEY_READER)
+    target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (choose_address(to()), None)
     message_id = secrets.token_hex(16) if key is None else digest(key)
     return writes.Send(target, start, message_id, payload, is_keyed=key is not None)
 
@@ -207,6 +210,8 @@ def _skip(write: writes.Send) -> Receipt:
 
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
+    if isinstance(to, NewJob):
+        require_decision([to], conf.get())
     client, write = storage_for_client(), _build(to, payload, key)
 
     def follow_up(sent: writes.Sent) -> writes.Sent:
@@ -228,5 +233,5 @@ def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if not client.session.is_in_callers_transaction():
         return Receipt(lambda: result)
     if callable(to):
-        result.replace(lambda: control.submit(replace(write, target=to()), follow_up))
+        result.replace(lambda: control.submit(replace(write, target=choose_address(to())), follow_up))
     return Receipt(result.get)

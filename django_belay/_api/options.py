@@ -74,7 +74,7 @@ HINTS |= {name: f"Set {name} in @job." for name in OF_THE_CODE}
 HINTS |= dict.fromkeys(("countdown", "eta"), HINTS["run_after"])
 
 #: The values of ``Shared.across``.
-ACROSS = ("kinds",)
+ACROSS = ("kinds", "schemas")
 
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024

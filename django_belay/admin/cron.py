@@ -19,12 +19,14 @@ from django.utils.translation import gettext_lazy as _
 from django_belay import conf, schedules
 from django_belay._api import queue_names
 from django_belay._api.timezones import is_project_in_utc, require_zone
+from django_belay.conf import tenants
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.validation import MAX_INT4
 from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.explanation.times import format_relative
 from django_belay.parsing import clean
 from django_belay.parsing.cron import CATCH_UP, find_zone, parse_schedule
+from django_belay.records.reserved import SCHEMA_KEY
 from django_belay.registry import JobDefinition, registry
 from django_belay.schedules import Schedule
 
@@ -68,6 +70,7 @@ class CronForm(forms.Form):
     timezone = forms.CharField(
         label=_("Time zone"), required=False, widget=DatalistInput(), help_text=_("Defaults to UTC.")
     )
+    schema = forms.CharField(label=_("Schema"), required=False)
     kind = forms.ChoiceField(label=_("Job"), help_text=_("Each job’s arguments are shown in parentheses."))
     input = JSONTextField(
         label=_("Input"), required=False, help_text=_("The job’s arguments as a JSON object.")
@@ -100,6 +103,9 @@ class CronForm(forms.Form):
         super().__init__(data, initial=None if schedule is None else _initial(schedule, self.hidden_values))
         if schedule is not None:
             del self.fields["name"]
+            self.fields["schema"].disabled = True
+        if not tenants.has_schemas():
+            del self.fields["schema"]
         self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
         self.fields["timezone"].widget.suggestions = sorted(available_timezones())
         if not is_project_in_utc():
@@ -192,6 +198,7 @@ class CronForm(forms.Form):
             "kind": data["kind"],
             "input": self._value("input") or {},
             "timezone": data["timezone"],
+            "schema": (data.get("schema") or None) if self.schedule is None else None,
             "catch_up": data["catch_up"],
             **{key: value for key, value in options.items() if value not in (None, "")},
         }
@@ -224,11 +231,14 @@ def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, 
     initial = {
         "expression": schedule.expression,
         "timezone": schedule.timezone,
+        "schema": schedule.schema or tenants.get_public_schema(),
         "kind": schedule.kind if definition is None else definition.kind,
         "input": schedule.input,
         "catch_up": schedule.catch_up,
         **{name: options.get(name) for name in CronForm.options},
     }
+    if isinstance(initial["meta"], Mapping):
+        initial["meta"] = {key: value for key, value in initial["meta"].items() if key != SCHEMA_KEY}
     if isinstance(initial["unique"], Mapping):
         initial["unique"] = initial["unique"].get("key")
     return {name: value for name, value in initial.items() if name not in hidden_values}

@@ -38,6 +38,7 @@ from django_belay.conf import _default_journal, exception_paths
 from django_belay.conf.removed import list_ignored
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
+from django_belay.engine.enqueueing.identity import is_undecided
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inspection.connection import index_connection
@@ -447,16 +448,14 @@ def _takes_argument(definition: JobDefinition, name: str) -> bool:
 
 
 def _check_identity_meta(config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    if config.identity_meta is not None or all(
-        path.startswith("django_belay.") for path in config.meta_paths
-    ):
-        return
-    if keyed := next((job for job in registry if job.options.unique or job.options.debounce), None):
-        yield checks.Warning(
-            f'Calls of job {keyed.kind!r} that differ only in what BELAY["META"] captures, such as a tenant, '
-            "are merged into one job.",
-            hint='Set BELAY["IDENTITY_META"] to the keys that distinguish calls, such as ["tenant"], or to [].',
-            id="belay.W036",
+    """Report the enqueues that would be refused, as far as the jobs declare their keys."""
+    jobs = registry if is_undecided(config) else ()
+    keyed = (job for job in jobs if job.options.unique or job.options.debounce or job.options.serial)
+    if job := next(keyed, None):
+        yield checks.Error(
+            f'Job {job.kind!r} has a key and BELAY["META"] is set, but IDENTITY_META is not.',
+            hint='Set BELAY["IDENTITY_META"] to the keys of meta that identify a tenant, such as ["tenant"], or to [].',
+            id="belay.E036",
         )
 
 

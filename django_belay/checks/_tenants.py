@@ -9,7 +9,7 @@ from django.conf import settings
 from django.core import checks
 from django.db import DatabaseError, connections, router
 
-from django_belay.db import tenants
+from django_belay.conf import tenants
 
 MAX_SCHEMAS_SHOWN = 3
 
@@ -32,11 +32,11 @@ def check_tenants(alias: str, databases: Collection[str]) -> Iterator[checks.Che
     if alias in databases and (schemas := _find_tenants_with_tables(alias)):
         shown = ", ".join(map(repr, schemas[:MAX_SCHEMAS_SHOWN]))
         more = f" and {len(schemas) - MAX_SCHEMAS_SHOWN} more" if len(schemas) > MAX_SCHEMAS_SHOWN else ""
-        yield checks.Warning(
+        yield checks.Error(
             f"Jobs that are enqueued for some tenants never run, because their schemas have their own belay_* "
             f"tables: {shown}{more}.",
             hint="Drop the belay_* tables in those schemas, and enqueue the jobs that you still need again.",
-            id="belay.W046",
+            id="belay.E046",
         )
 
 

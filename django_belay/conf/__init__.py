@@ -21,7 +21,7 @@ from django.utils.module_loading import import_string
 from django.utils.timezone import get_default_timezone
 
 from django_belay import parsing
-from django_belay.conf import _default_journal
+from django_belay.conf import _default_journal, tenants
 from django_belay.conf._alerts import AlertSettings as AlertSettings
 from django_belay.conf._alerts import read_alerts
 from django_belay.conf._celery import (
@@ -207,7 +207,8 @@ def clock() -> Clock:
 def meta_sources() -> tuple[MetaSource, ...]:
     """Return the ``META`` callables, whose results are merged into each new job's ``meta``."""
     sources = tuple(import_callable("META", path) for path in get().meta_paths)
-    return (capture_locale, *sources) if get().carry_locale else sources
+    sources = (capture_locale, *sources) if get().carry_locale else sources
+    return (tenants.capture_schema, *sources) if tenants.has_schemas() else sources
 
 
 def worker_options() -> WorkerOptions:
@@ -218,12 +219,13 @@ def worker_options() -> WorkerOptions:
     """
     config = get()
     middleware = tuple(import_callable("MIDDLEWARE", path) for path in config.middleware_paths)
+    middleware = (restore_locale, *middleware) if config.carry_locale else middleware
     values = {field.name: getattr(config, field.name) for field in fields(BaseSettings)}
     values["step_defaults"] = step_defaults(config)
     return WorkerOptions(
         **values,
         queues=served_queues(config),
-        middleware=(restore_locale, *middleware) if config.carry_locale else middleware,
+        middleware=(tenants.run_in_schema, *middleware) if tenants.has_schemas() else middleware,
         meta_sources=meta_sources(),
         naive_zone=None if settings.USE_TZ else get_default_timezone(),
     )
@@ -398,7 +400,7 @@ def _read_partition_options(options: Section, limits: Limits) -> Limits:
 
 
 MISSING_KIND = "?"  # Replaces a schedule's missing kind, which is reported as an error.
-CRON_KEYS = ("expression", "kind", "input", "options", "timezone", "catch_up", "paused")
+CRON_KEYS = ("expression", "kind", "input", "options", "timezone", "schema", "catch_up", "paused")
 
 
 def _read_crons(root: Section) -> dict[str, CronRow]:
@@ -418,7 +420,7 @@ def _read_crons(root: Section) -> dict[str, CronRow]:
             ),
             kind=entry.text("kind", MISSING_KIND),
             input=entry.section("input").values,
-            opts=_read_cron_options(entry.section("options")),
+            opts=_read_cron_options(entry),
             timezone=_read_timezone(entry),
             catch_up=entry.choice("catch_up", "latest", CATCH_UP),
             paused=entry.flag("paused", False),
@@ -426,8 +428,11 @@ def _read_crons(root: Section) -> dict[str, CronRow]:
     return crons
 
 
-def _read_cron_options(options: Section) -> dict[str, Any]:
-    values = dict(options.values)
+def _read_cron_options(entry: Section) -> dict[str, Any]:
+    values = dict(entry.section("options").values)
+    schema = entry.text("schema", None)
+    if schema is not None:
+        values = tenants.add_schema(values, schema)
     for key in ("priority", "max_attempts"):
         if isinstance(values.get(key), str):
             with suppress(parsing.ParseError):  # An invalid option disables only its own schedule.

@@ -13,15 +13,23 @@ from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine.interruptible import Interruption
 from django_belay.engine.run import Run
 from django_belay.exceptions import LeaseLost
+from django_belay.records.tenancy import get_schema
 
 
 class ChunkRun(Run):
-    """One call of a job function for several claimed jobs, each with its own lease."""
+    """One call of a job function for several claimed jobs, each with its own lease.
 
-    __slots__ = ("members",)
+    Attributes:
+        members: The jobs that have the same schema as the first one.
+        later: The other jobs. They run in the same slot, after this call.
+    """
 
-    def __init__(self, members: list[Run]) -> None:
-        first = members[0]
+    __slots__ = ("later", "members")
+
+    def __init__(self, runs: list[Run]) -> None:
+        first = runs[0]
+        schema = get_schema(first.job.meta)
+        members = [run for run in runs if get_schema(run.job.meta) == schema]
         if not first.definition.options.encrypted and any(is_encrypted(one.job.input) for one in members):
             # The error or the log of any member may quote that input.
             secret = replace(first.definition, options=replace(first.definition.options, encrypted=True))
@@ -29,6 +37,7 @@ class ChunkRun(Run):
                 member.definition = secret
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
+        self.later = [run for run in runs if get_schema(run.job.meta) != schema]
         # If two members share an ID, the earlier one has lost its lease.
         latest = {member.job.id: member for member in members}
         for member in members:
@@ -46,7 +55,7 @@ class ChunkRun(Run):
 
     def interrupt_member(self, lease: LeaseKey, reason: Interruption) -> None:
         """Interrupt one job, and stop the call once all of its jobs have been interrupted."""
-        for member in self.members:
+        for member in (*self.members, *self.later):
             if member.lease.key == lease:
                 member.interrupt(reason)
         if all(member.is_interrupted for member in self.members):

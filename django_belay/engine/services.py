@@ -34,6 +34,10 @@ class WriteGate:
         self._active_writes = 0
         self._is_closed = False
 
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
     def __enter__(self) -> None:
         with self._lock:
             if self._is_closed:

@@ -16,7 +16,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
 from django_belay import conf
-from django_belay.db import tenants
+from django_belay.conf import tenants
 
 
 class MigrateSchema(Operation):

@@ -11,9 +11,9 @@ from django.test import RequestFactory
 
 from django_belay._api import access
 from django_belay.admin.base import PAGE_MODELS
+from django_belay.conf import tenants
 from django_belay.contrib.health import require_monitoring_access
 from django_belay.contrib.sse import event_stream, job_status
-from django_belay.db import tenants
 
 AUTH = "django.contrib.auth"
 

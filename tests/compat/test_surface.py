@@ -43,7 +43,7 @@ REMOVED = (
     "setting STRICT_UNDO",
     "setting WAIT_IN_PLACE",
 )
-REMOVED_CHECKS = {"W043", "W025"}
+REMOVED_CHECKS = {"W036", "W046", "W043", "W025"}
 #: What 1.5 recorded although no guide describes it. It is internal, and is no longer recorded.
 UNDOCUMENTED = (
     "Controlled.blocked",

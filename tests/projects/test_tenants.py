@@ -1,33 +1,18 @@
-"""django-tenants: the lists of apps, and a project's own middleware for tenants."""
+"""django-tenants: the schema of every kind of job, keys, schedules, and the lists of apps."""
 
 import pytest
 
-SETTINGS = """
-    DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
-    DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-    INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", *INSTALLED_APPS]
-    TENANT_APPS = ["django.contrib.contenttypes"]
-    TENANT_MODEL, TENANT_DOMAIN_MODEL = "shop.Customer", "shop.Domain"
-    TENANT_LIMIT_SET_CALLS = True
-"""
-MODELS = """
-    from django_tenants.models import DomainMixin, TenantMixin
-    class Customer(TenantMixin): ...
-    class Domain(DomainMixin): ...
-"""
+from tests.projects import tenant_site
+from tests.projects.project import both_storages
+from tests.projects.tenant_site import MODELS
+
 JOBS = """
     from asgiref.sync import sync_to_async
-    from django_belay import Chunk, ChunkContext
+    from django_belay import Chunk, Debounce, Shared, Unique, schedules, step, workflows
+    from django_belay.exceptions import Fail, InvalidCron
+    from django_belay.testing import drain
     from django_tenants.utils import schema_context
-
-    def current_tenant():
-        return {"tenant": connection.schema_name}
-
-    def tenant(context, call_next):
-        if isinstance(context, ChunkContext):
-            return call_next(context)
-        with schema_context(context.meta.get("tenant", "public")):
-            return call_next(context)
+    from shop.models import Customer
 
     def note_schema(name):
         note(f"{name} {query('SELECT current_schema()')}")
@@ -41,33 +26,161 @@ JOBS = """
         note_schema("isolated")
         raise ValueError
 
+    @step(timeout=60)
+    def timed(name: str):
+        note_schema(name)
+
     @job(max_attempts=1)
     async def awaited(ctx):
         await sync_to_async(note_schema)("awaited")
+        await ctx.step("named", note_schema, "sync step")
         await ctx.spawn("child", plain, {"name": "child"})
         await plain.aenqueue("enqueued")
 
-    @job(max_attempts=1, queue="chunks", chunk=Chunk(size=2))
-    def chunked(ctx, items: list[dict]):
-        for member in ctx.jobs:
-            with schema_context(member.meta["tenant"]):
-                note_schema("chunked")
+    @job(max_attempts=1, queue="chunks", chunk=Chunk(size=6), timeout=60)
+    def chunked(items: list[dict]):
+        note_schema(f"chunk of {len(items)}")
+
+    @step
+    def release(name: str):
+        note_schema("undo")
+
+    @step(undo=release)
+    def reserve(name: str): ...
+
+    @job(max_attempts=2, backoff=[0])
+    def durable(ctx, is_first: bool = True):
+        if not is_first:
+            reserve("continued")
+            raise Fail("Out of stock.")
+        if ctx.attempt == 1:
+            raise ConnectionError
+        timed("retried")
+        ctx.sleep("pause", 0.01)
+        timed("resumed")
+        return ctx.continue_as_new(is_first=False)
+
+    @job
+    def wanders():
+        connection.set_schema("south")
 """
+EVERY_WAY = """
+    for schema in "north", "south", "public":
+        with schema_context(schema):
+            wanders.enqueue(), isolated.enqueue(), awaited.enqueue(), chunked.enqueue(), durable.enqueue()
+            plain.enqueue_many([{"name": "many"}])
+            client.enqueue_job("shop.plain", {"name": "kind"})
+            plain.using(debounce=0.01).enqueue("debounced")
+            plain.using(serial="line").enqueue("serial")
+            workflow = workflows.Workflow()
+            workflow.add("only", plain, "member")
+            workflow.enqueue()
+        with transaction.atomic(), schema_context(schema):  # The commit is in the public schema.
+            plain.enqueue_on_commit("on_commit"), chunked.enqueue()
+"""
+NAMES = (
+    "isolated,on_failure,awaited,sync step,child,enqueued,chunk of 2,retried,resumed,undo,many,kind,debounced,serial,"
+    "member,on_commit"
+)
 
 
-def test_jobs_run_in_the_schema_of_their_tenant(project):
-    project.write("shop/models.py", MODELS)
-    hooks = {"META": ["shop.jobs.current_tenant"], "MIDDLEWARE": ["shop.jobs.tenant"]}
-    project.create(JOBS, SETTINGS, QUEUES={"default": 10, "chunks": 1}, **hooks)
-    project.sql("CREATE SCHEMA north; CREATE SCHEMA south")
-    project.python("""
-        for schema in "north", "south":
-            with schema_context(schema):
-                isolated.enqueue(), awaited.enqueue(), chunked.enqueue()
-    """)
+@both_storages
+def test_every_job_runs_in_the_schema_that_enqueued_it(project):
+    tenant_site.create(project, JOBS)
+    project.python(EVERY_WAY)
+    expected = sorted(
+        f"{name} {schema}" for name in NAMES.split(",") for schema in ("north", "south", "public")
+    )
+    project.start_worker()
+    project.until(lambda: len(project.notes()) >= len(expected))
+    assert sorted(project.notes()) == expected
+
+
+@pytest.mark.parametrize("removal", ["DROP SCHEMA north CASCADE", "DELETE FROM shop_customer"])
+def test_job_fails_if_its_tenant_is_gone(project, removal):
+    tenant_site.create(project, JOBS)
+    project.python("with schema_context('north'): plain.using(max_attempts=20).enqueue('late')")
+    project.sql(removal)
     project.work()
-    names = ["awaited", "child", "chunked", "enqueued", "isolated", "on_failure"]
-    assert sorted(project.notes()) == [f"{name} {schema}" for name in names for schema in ("north", "south")]
+    [job] = project.jobs()
+    assert (job["state"], job["attempt"], project.notes()) == ("failed", 1, [])
+    assert "cannot run in its schema 'north'" in job["errors"][0]
+
+
+@both_storages
+def test_keys_are_per_schema_unless_they_are_shared(project):
+    tenant_site.create(project, JOBS)
+    output = project.python("""
+        def enqueue(**options):
+            handles = []
+            for schema in "public", "north", "south", "north":
+                with schema_context(schema):
+                    handles.append(plain.using(**options).enqueue("key"))
+            return handles
+
+        for wrap in (lambda key: key), (lambda key: Shared(f"all {key}" if key is not True else key, across="schemas")):
+            for options in dict(unique=wrap("key")), dict(unique=Unique(wrap(True), within="3650d")), dict(debounce=Debounce(60, key=wrap("key"))):
+                print(len({handle.id for handle in enqueue(**options)}))
+            print(len({handle.refresh().job.meta["$serial"] for handle in enqueue(serial=wrap("key"))}))
+        with schema_context("south"):
+            print(client.find("key").job.meta["$schema"], client.find("all key"))
+    """)
+    assert output.split() == [*"3333", *"1111", "south", "None"]
+
+
+@both_storages
+def test_schedule_names_its_schema_and_keeps_it(project):
+    tenant_site.create(
+        project,
+        JOBS,
+        CRONS={"all": {"expression": "@yearly", "kind": "shop.plain", "input": {"name": "all"}}},
+    )
+    output = project.python("""
+        def put(name, **options):
+            try:
+                print(schedules.put(name, "@yearly", plain, {"name": name}, **options).schema)
+            except InvalidCron as error:
+                print(error)
+
+        put("site")
+        with schema_context("north"):
+            put("digest")
+            put("digest", schema="north")
+        with schema_context("south"):
+            put("digest", schema="south")
+            put("digest", priority=1, meta={"team": 1})
+            put("site", priority=1)
+            handles = [schedules.run_now(name) for name in ("digest", "site", "all")]
+            drain()
+            client.fork(handles[0].id)
+            drain()
+            print(connection.schema_name)
+    """).splitlines()
+    assert "must name its schema" in output[1]
+    assert "runs in the schema 'north'" in output[3]
+    assert [output[0], output[2], *output[4:]] == ["None", "north", "north", "None", "south"]
+    assert project.notes() == ["all public", "digest north", "site public", "digest north"]
+
+
+def test_recorded_enqueue_belongs_to_its_schema(project):
+    jobs = """
+    @job(unique="everyone")
+    def everyone(ctx):
+        for schema in Path("schemas").read_text().split():
+            with schema_context(schema):
+                plain.enqueue("once")
+        ctx.wait_signal("go")
+    """
+    tenant_site.create(project, JOBS + jobs)
+    project.write("schemas", "north")
+    project.python("""
+        handle = everyone.enqueue()
+        drain()
+        Path("schemas").write_text("south north")
+        handle.signal("go")
+        drain()
+    """)
+    assert project.notes() == ["once north", "once south"]
 
 
 APPS = """
@@ -110,7 +223,7 @@ def test_migrate_creates_the_tables_once_the_app_is_shared(project, tenant_apps)
     assert project.python(MIGRATE) == ""
     assert "0.123" in str(project.sql("SELECT reloptions FROM pg_class WHERE relname = 'belay_jobs'"))
     project.work()
-    assert project.notes() == ["kept public"]
+    assert project.notes() == ["kept north"]
 
 
 @pytest.mark.parametrize("storage", ["journal"])

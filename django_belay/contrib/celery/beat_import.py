@@ -9,11 +9,11 @@ from datetime import datetime, timedelta
 from celery import Celery
 from celery.schedules import crontab, maybe_schedule
 from django.conf import settings
-from django.db import connections
 from django_celery_beat.models import PeriodicTask
 
 from django_belay import Unique, client, conf, schedules
 from django_belay._api.cron_job import to_pause_row
+from django_belay.conf import tenants
 from django_belay.contrib.celery.beat import CLEANUP, describe_error, encode_call, get_schedules
 from django_belay.contrib.celery.beat_rows import (
     get_clocked_time,
@@ -23,8 +23,9 @@ from django_belay.contrib.celery.beat_rows import (
     to_aware,
 )
 from django_belay.contrib.celery.beat_timing import convert_timing
-from django_belay.db import storage_for_client, tenants
+from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidCron, StorageError
+from django_belay.registry import Shared
 from django_belay.schedules import Schedule
 
 
@@ -77,15 +78,25 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
     starts_later = task.start_time is not None and _is_future(task.start_time)
     expression, zone = convert_timing(maybe_schedule(_read_timing(task), app=app))
     input, options = encode_call(app, read_call(task))
-    paused = starts_later or not task.enabled
+    paused, schema = starts_later or not task.enabled, tenants.get_current_schema()
     if existing is not None and (existing.updated_at or existing.scheduler is None):
         # Never overwrite a schedule: it may have been edited or paused since it was imported.
         ours = (expression, zone or "UTC", task.task, input, paused)
-        if ours == (existing.expression, existing.timezone, existing.kind, existing.input, existing.paused):
+        theirs = (existing.expression, existing.timezone, existing.kind, existing.input, existing.paused)
+        if ours == theirs and existing.schema in (None, schema):
             return ["skip", "It is already imported."]
         return ["skip", "A different schedule has this name. Delete that schedule to import this task."]
     put = schedules.put if apply else schedules.check
-    put(task.name, expression, task.task, input, timezone=zone or "UTC", paused=paused, **options)
+    put(
+        task.name,
+        expression,
+        task.task,
+        input,
+        timezone=zone or "UTC",
+        schema=schema,
+        paused=paused,
+        **options,
+    )
     details = [f"{task.task} at '{expression}'{f' ({zone})' if zone else ''}{', paused' if paused else ''}."]
     if starts_later:
         details.append(f"start_time is not imported. Resume the schedule at {task.start_time}.")
@@ -93,9 +104,6 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
         details.append(f"expires does not end the schedule. Its tasks are revoked after {task.expires}.")
     if (queue := options["queue"]) not in conf.served_queues(conf.get()):
         details.append(f'Add the queue {queue!r} to BELAY["QUEUES"], or run a worker with --queue {queue}.')
-    schema = tenants.get_tenant_schema(connections[tenants.get_alias()])
-    if schema is not None and "_schema_name" not in input["options"]["headers"]:  # tenant-schemas-celery's
-        details.append(f"It will run in the public schema until you add the tenant {schema!r} to its meta.")
     if task.description:
         details.append("description is not imported.")
     return ["import", *details]
@@ -110,7 +118,7 @@ def _enqueue_clocked(app: Celery, task: PeriodicTask, *, apply: bool) -> list[st
         return ["skip", f"Its time, {run_at}, has passed. If it has not run, call the task yourself."]
     input, options = encode_call(app, read_call(task))
     if apply:
-        unique = Unique(get_import_key(task), scope="always")
+        unique = Unique(Shared(get_import_key(task), across="schemas"), scope="always")
         job = client.enqueue_job(task.task, input, run_after=run_at, unique=unique, **options)
         if job.duplicate:
             return ["skip", f"It is already enqueued as job {job.id}."]

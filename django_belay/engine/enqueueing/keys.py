@@ -1,4 +1,4 @@
-"""Derive a job's keys from its call: the kind, the bound arguments and the ``IDENTITY_META`` values.
+"""Derive a job's keys from its call: the kind, the bound arguments and the identity.
 
 Keys are stored, so their formats must not change.
 """
@@ -6,39 +6,30 @@ Keys are stored, so their formats must not change.
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import product
 from typing import Any, TypeAlias
 
 from django_belay.contract.admission import Partition
 from django_belay.contract.encryption import DIGEST_PREFIX, Key, decrypt_if_needed, is_encrypted, keyed_digest
-from django_belay.contract.job import JSON, NewJob
+from django_belay.contract.job import JSON
 from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.uniqueness import DERIVED_PREFIX
+from django_belay.engine.enqueueing.former_keys import as_common, list_versions, with_former
+from django_belay.engine.enqueueing.identity import Identity, get_identity, list_earlier_identities, qualify
 from django_belay.engine.enqueueing.placeholders import find_placeholders, has_placeholder, list_parameters
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.legacy import list_withheld
 from django_belay.inputs.signatures import read_defaults, select_accepted
-from django_belay.records.reserved import IDENTITY_PREFIX, SERIAL_KEY
-from django_belay.registry import JobDefinition, KeyOption, Registry, get_key
+from django_belay.registry import JobDefinition, KeyOption, Registry, get_key, is_shared
 
 #: The limit for unique keys. An index entry holds 2,704 bytes, and an identity and a time window add to a key.
 MAX_KEY_BYTES = 2_000
-#: Matches the keys that already include their identity, or that only this app uses.
-_STORED = re.compile(rf"\$|{DERIVED_PREFIX}[0-9a-f]{{64}}")
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
-
-
-class MovedKey(str):
-    """A key, with the ``former`` keys that the same call had before a rename, key rotation or upgrade."""
-
-    former: Mapping[str, str]
 
 
 class PartitionedInput(dict[str, Any]):
@@ -47,52 +38,13 @@ class PartitionedInput(dict[str, Any]):
     passed: dict[str, Any]
 
 
-def with_former(key: str, former: Mapping[str, str]) -> str:
-    """Note the keys that an earlier job for the same call may hold, each with the key to use in that case."""
-    if former:
-        key = MovedKey(key)
-        key.former = former
-    return key
-
-
-def list_versions(key: str) -> list[str]:
-    """Return a key, followed by its former keys."""
-    return [str(key), *key.former] if isinstance(key, MovedKey) else [key]
-
-
-def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
-    """Return rows to insert, in which a call keeps its former key for as long as a job holds that key."""
-    former_keys: list[str] = []
-    for job in jobs:
-        for key in (job.unique_key, job.meta.get(SERIAL_KEY)):
-            if isinstance(key, MovedKey):
-                former_keys += key.former
-    if not former_keys:
-        return jobs
-    held = set(find_held(former_keys))
-
-    def choose(key: Any) -> Any:
-        if not isinstance(key, MovedKey):
-            return key
-        return next((new for former, new in key.former.items() if former in held), str(key))
-
-    def keep(job: NewJob) -> NewJob:
-        meta = {**job.meta, SERIAL_KEY: choose(job.meta[SERIAL_KEY])} if SERIAL_KEY in job.meta else job.meta
-        return replace(job, unique_key=choose(job.unique_key), meta=meta)
-
-    return list(map(keep, jobs))
-
-
-def get_identity(meta: Mapping[str, JSON], settings: BaseSettings) -> list[JSON]:
-    """Return the sorted items of ``meta`` that distinguish calls. ``None`` counts as missing."""
-    return [[name, meta[name]] for name in sorted(settings.identity_meta or ()) if meta.get(name) is not None]
-
-
-def qualify(key: str, identity: list[JSON]) -> str:
-    """Return the stored form of a key that the project chose. A key in a stored form is left as it is."""
-    if not identity or _STORED.match(key):
-        return key
-    return f"{IDENTITY_PREFIX}{hashlib.sha256(json_text(identity).encode()).hexdigest()[:32]}:{key}"
+def qualify_versions(key: str, identity: Identity, earlier: Sequence[Identity]) -> str:
+    """Return the stored form of a key that the project chose, with its former keys under each identity."""
+    versions = list_versions(key)
+    current, *former = (qualify(one, identity) for one in versions)
+    common = (qualify(one, part) for part in earlier for one in versions)
+    former += [as_common(old, identity) for old in common if old != current]
+    return with_former(current, {old: old for old in former})
 
 
 class CallKeys:
@@ -113,7 +65,7 @@ class CallKeys:
     ) -> None:
         self._kind = kind
         self._registry = registry
-        self._identity = get_identity(meta, settings)
+        self._meta, self._settings = meta, settings
         self._secrets = settings.encryption_keys
         self._encrypted = encrypted
         self._decode = decode or self._decode_input
@@ -131,9 +83,9 @@ class CallKeys:
         Raises:
             InvalidInput: The key is invalid.
         """
-        chosen = get_key(option)
+        chosen, (identity, earlier) = get_key(option), self._get_identities(option)
         if chosen is True:
-            return self._derive(self.get_kinds()[0], input, self._secrets)
+            return self._derive(self.get_kinds()[0], input, self._secrets, identity)
         key = self.evaluate(name, chosen, input)
         size = len(key.encode()) if key is not None and name == "unique" else 0
         if size > MAX_KEY_BYTES:
@@ -141,10 +93,12 @@ class CallKeys:
                 f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
                 path=name,
             )
-        if isinstance(key, MovedKey):
-            former = [qualify(old, self._identity) for old in key.former]
-            return with_former(qualify(key, self._identity), {old: old for old in former})
-        return key and qualify(key, self._identity)
+        return key and qualify_versions(key, identity, earlier)
+
+    def _get_identities(self, option: KeyOption | None) -> tuple[Identity, list[Identity]]:
+        """Return the identity of an option's keys, and the earlier ones."""
+        identity = get_identity(self._meta, self._settings, with_schema=not is_shared(option, "schemas"))
+        return identity, list_earlier_identities(self._meta, self._settings, identity)
 
     def list_former_keys(self, option: KeyOption | None, key: str, input: dict[str, Any]) -> list[str]:
         """Like ``list_former_kinds_and_keys()``, for the options whose chosen keys are shared by all kinds."""
@@ -155,7 +109,7 @@ class CallKeys:
     def list_former_kinds_and_keys(
         self, option: KeyOption | None, key: str, input: dict[str, Any]
     ) -> list[tuple[str, str]]:
-        """Return the kind and key of a call under each alias, older encryption key and earlier release.
+        """Return the kind and key of a call under each alias, older encryption key, release and identity.
 
         ``key`` is the result of ``get()``.
         """
@@ -163,7 +117,12 @@ class CallKeys:
         if get_key(option) is not True:
             return [*product(kinds, list_versions(key))][1:]
         secrets = [[secret] for secret in self._secrets] if self._is_secret(input) else [[]]
-        return [(kind, self._derive(kind, input, one)) for kind, one in [*product(kinds, secrets)][1:]]
+        identity, earlier = self._get_identities(option)
+        former = []
+        for part, kind, one in [*product([identity, *earlier], kinds, secrets)][1:]:
+            old = self._derive(kind, input, one, part)
+            former.append((kind, old if part is identity else as_common(old, identity)))
+        return former
 
     def add_partition(
         self, partition: Partition, input: dict[str, Any], stored: dict[str, Any]
@@ -253,14 +212,14 @@ class CallKeys:
     def _is_secret(self, input: dict[str, Any]) -> bool:
         return self._encrypted or is_encrypted(input)
 
-    def _derive(self, kind: str, input: dict[str, Any], secrets: Sequence[Key]) -> str:
+    def _derive(self, kind: str, input: dict[str, Any], secrets: Sequence[Key], identity: Identity) -> str:
         arguments = decrypt_if_needed(input, self._secrets)
         definition = self._definition
         if definition:
             # Tasks and call_kind() can enqueue arguments that do not match the signature.
             with suppress(InvalidInput, TypeError):
                 arguments = definition.codec.normalize(arguments)
-        data = json_text([kind, arguments, *self._identity]).encode()
+        data = json_text([kind, arguments, *identity]).encode()
         digest = keyed_digest(data, secrets) if self._is_secret(input) else hashlib.sha256(data).hexdigest()
         return DERIVED_PREFIX + digest
 

@@ -9,9 +9,7 @@ For ``ship.enqueue(7)``, the row has the input ``{"order_id": 7}`` and the uniqu
 digest of ``"order-7"``, and its state is ``held`` until no earlier job has that serial key. The serial key is in
 ``meta`` because a job can be both serial and unique, and a child job needs the unique key for its spawn.
 
-The same call can have had another key before a kind was renamed, an encryption key was rotated or the package was
-upgraded. An unfinished job may still hold that *former* key, and the call must then match it. Each key therefore
-carries its former keys (``with_former()``), and ``keep_former_keys()`` chooses among them just before the insert.
+Each key also carries the keys that the same call had earlier. See ``former_keys.py``.
 """
 
 from __future__ import annotations
@@ -30,7 +28,9 @@ from django_belay.contract.json_size import INPUT_SETTING, to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, JsonRules, check_json, dump_jsonb, normalize_json
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.caller.current import current_job_run
-from django_belay.engine.enqueueing.keys import CallKeys, Decode, list_versions, with_former
+from django_belay.engine.enqueueing.former_keys import like, list_versions, with_former
+from django_belay.engine.enqueueing.identity import note_missing
+from django_belay.engine.enqueueing.keys import CallKeys, Decode
 from django_belay.engine.legacy.inputs import CopiedInput
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
@@ -161,6 +161,8 @@ class RowBuilder:
         budget = options.budget
         if budget and budget.include_children:
             meta[SHARED_KEY] = True
+        if options.unique or options.debounce or options.serial:
+            meta.update(note_missing(meta, limits))
         self._kind, self._meta, self._last_meta = kind, meta, meta
         self._shared: dict[str, Any] = {
             "priority": options.priority,
@@ -266,7 +268,7 @@ class RowBuilder:
             job.unique_mode = "window"
             window = to_timedelta(unique.within)
             key = window_key(key, window=window, now=self._now)
-            former_keys = [window_key(old, window=window, now=self._now) for old in former_keys]
+            former_keys = [like(old, window_key(old, window=window, now=self._now)) for old in former_keys]
         job.unique_key = with_former(key, {old: old for old in former_keys})
         return job
 
@@ -282,9 +284,9 @@ class RowBuilder:
         replacements = {}
         for old_kind, old_key in self._keys.list_former_kinds_and_keys(debounce.key, key, value):
             old_call = make_call(replace(job, kind=old_kind), old_key, delay=delay, max_delay=max_delay)
-            old_unique_key = str(old_call.unique_key)
+            old_unique_key = like(old_key, str(old_call.unique_key))
             replacements[old_unique_key] = old_unique_key
-            replacements[current_key(old_unique_key)] = old_unique_key
+            replacements[like(old_key, current_key(old_unique_key))] = old_unique_key
 
         call = make_call(job, key, delay=delay, max_delay=max_delay)
         call.unique_key = with_former(str(call.unique_key), replacements)
@@ -297,7 +299,7 @@ class RowBuilder:
             return job
         former_keys = self._keys.list_former_keys(self._options.serial, key, value)
         # A former key is in use if its line has a job.
-        replacements = {SERIAL_LINE + digest: digest for digest in map(digest_key, former_keys)}
+        replacements = {like(old, SERIAL_LINE + digest_key(old)): digest_key(old) for old in former_keys}
         serial_key = with_former(digest_key(key), replacements)
         return join_line(replace(job, meta={**job.meta, SERIAL_KEY: serial_key}))
 
@@ -392,7 +394,9 @@ def count_times_from(now: datetime, job: NewJob, options: JobOptions) -> NewJob:
     if job.unique_key and options.unique and options.unique.within is not None:
         window = to_timedelta(options.unique.within)
         versions = list_versions(job.unique_key)
-        key, *former = (window_key(one.rpartition("@")[0], window=window, now=now) for one in versions)
+        key, *former = (
+            like(one, window_key(one.rpartition("@")[0], window=window, now=now)) for one in versions
+        )
         job = replace(job, unique_key=with_former(key, {old: old for old in former}))
     return job
 

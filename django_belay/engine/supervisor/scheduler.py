@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.engine.clock import Clock, LeadCheck
-from django_belay.engine.enqueueing.keys import keep_former_keys
+from django_belay.engine.enqueueing.former_keys import keep_former_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
 from django_belay.parsing.cron import CATCH_UP, ON_TIME, CatchUp, Interval, due_slots, parse_schedule
@@ -199,7 +199,7 @@ class Scheduler:
     def _fire_slots(
         self, entry: CronRow, slots: list[datetime], last: datetime | None, now: datetime
     ) -> list[FiredSlot]:
-        [job] = keep_former_keys(without_caller([self._build(entry, now)]), self._storage.find_held_keys)
+        [job] = keep_former_keys(without_caller([self._build(entry, now)]), self._storage)
         fired = []
         for slot in slots:
             # Always submit the newest slot. If another SDK fired it, this records it as the schedule's last

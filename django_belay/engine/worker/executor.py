@@ -238,6 +238,10 @@ class Executor:
             return
         # The calling thread goes on to run the successor, so no other has to wake up.
         has_successor = isinstance(run, IsolatedRun) and self.successors.start_next(run.job.queue, self.add)
+        chunk = run.original if isinstance(run, DecidedRun) else run
+        if isinstance(chunk, ChunkRun) and chunk.later and not self._services.gate.is_closed:
+            self.add(ChunkRun(chunk.later))
+            has_successor = True
         key = run.lease.key
         self._active.pop(key, None)
         self._async_runs.pop(key, None)

@@ -55,6 +55,7 @@ from django_belay.engine.worker.successors import ClaimAhead
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
+from django_belay.records.reserved import SCHEMA_KEY
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
 from django_belay.utils import cores
 
@@ -430,6 +431,10 @@ class Producer:
             return None
         # The timeout begins only when the job starts.
         if options.chunk is not None:
+            if (
+                isinstance(item.job.meta, dict) and SCHEMA_KEY in item.job.meta
+            ):  # The chunks of other schemas may run first.
+                limit_s *= options.chunk.size
             limit_s += options.chunk.gather_s
         if options.is_isolated:
             limit_s += ROOM_S + START_S

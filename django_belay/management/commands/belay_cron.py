@@ -76,6 +76,7 @@ class Command(output.PrintingCommand):
             options["kind"],
             job_options.get_input(options),
             timezone=options["timezone"],
+            schema=options["schema"],
             catch_up=options["catch_up"],
             paused=options["paused"],
             **job_options.get_job_options(self.stderr, options),
@@ -169,6 +170,7 @@ def _add_put_arguments(parser: CommandParser) -> None:
         help='A time zone such as Europe/Berlin. Defaults to the schedule\'s zone in BELAY["CRONS"], or UTC. '
         "Unless TIME_ZONE is UTC, an expression with a fixed hour or day needs one.",
     )
+    parser.add_argument("--schema", help="With django-tenants, the schema in which the jobs run.")
     parser.add_argument("--catch-up", choices=CATCH_UP, help="Which missed runs to enqueue after downtime.")
     state = parser.add_mutually_exclusive_group()
     state.add_argument("--paused", action="store_const", const=True, help="Also pause the schedule.")

@@ -7,6 +7,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
 from django_belay import conf
+from django_belay.conf import tenants
 from django_belay.management.output import PrintingCommand, add_format, to_command_error
 from django_belay.parsing import clean
 from django_belay.utils.masking import mask_secrets
@@ -35,7 +36,8 @@ class Command(PrintingCommand):
             raise CommandError(
                 mask_secrets(f"Unknown database {alias!r}. Use one of: {', '.join(connections)}.")
             )
-        steps = self._migrate(alias, plan=options["plan"])
+        with tenants.use_schema(None):  # Tables in a tenant's schema would hide those that workers read.
+            steps = self._migrate(alias, plan=options["plan"])
         if options["format"] == "json":
             self.stdout.write(json.dumps({"database": alias, "plan": options["plan"], "steps": steps}))
             return

@@ -139,6 +139,13 @@ class JobStorage(Protocol):
         """Return those of the unique keys and names of serial lines that a job holds."""
 
     @read()
+    def list_key_holders(self, keys: Sequence[str], names: Sequence[str]) -> list[tuple[str, JSON]]:
+        """Pair unique keys and names of serial lines with the named items in the ``meta`` of each job that has one.
+
+        Unlike ``find_held_keys()``, this sees only jobs that still exist. Equal pairs are returned once.
+        """
+
+    @read()
     def list_links(self, job_id: int) -> list[int]:
         """Return the IDs of a row and of the job's other links that have not been pruned, in order."""
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 
-from django_belay.contract.job import Job
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
@@ -40,6 +40,10 @@ class ReadMixin(PinMixin):
 
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
         return [key for (key,) in self.session.run("find_held_keys", {"keys": list(keys)})]
+
+    def list_key_holders(self, keys: Sequence[str], names: Sequence[str]) -> list[tuple[str, JSON]]:
+        rows = self.session.run("list_key_holders", {"keys": list(keys), "names": list(names)})
+        return [(key, meta or {}) for key, meta in rows]
 
     def list_links(self, job_id: int) -> list[int]:
         return list_links(self.session, job_id)

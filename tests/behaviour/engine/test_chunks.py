@@ -249,3 +249,26 @@ def test_log_names_jobs_and_keeps_extra(
     [record] = [record for record in caplog.records if record.name == __name__]
     fields = [getattr(record, name, None) for name in ("tenant", "belay_job_id", "belay_chunk")]
     assert (record.getMessage(), fields) == (f"{prefix.format(*ids)}: hello you", ["a", ids[0], count])
+
+
+@pytest.mark.merge
+def test_schemas_take_turns_in_one_slot_and_each_has_its_own_timeout(make_child: MakeChild) -> None:
+    calls: list[list[str | None]] = []
+    running = threading.Lock()
+
+    def job(ctx: Any, items: list[dict[str, int]]) -> None:
+        assert running.acquire(blocking=False)
+        try:
+            calls.append([row.meta["$schema"] for row in ctx.jobs])
+            while calls[-1] == ["slow"]:
+                threading.Event().wait(0.01)
+        finally:
+            running.release()
+
+    worker = make_child(job, {"chunk": Chunk(size=5, gather=5.0), "timeout": 1.0})
+    schemas = ["north", "slow", None, "north", None]
+    ids = [worker.add(input={}, meta={"$schema": schema}, max_attempts=1) for schema in schemas]
+    worker.start()
+    wait_until_finished(worker, ids)
+    assert calls == [["north", "north"], ["slow"], [None, None]]
+    assert states(worker, ids) == ["succeeded", "failed", "succeeded", "succeeded", "succeeded"]

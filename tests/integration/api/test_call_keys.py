@@ -39,7 +39,7 @@ def list_shops():
 
 
 def list_warnings():
-    return [one.id for one in check_belay() if one.id in ("belay.W034", "belay.W035", "belay.W036")]
+    return [one.id for one in check_belay() if one.id in ("belay.W034", "belay.W035", "belay.E036")]
 
 
 @pytest.fixture
@@ -264,7 +264,7 @@ class TestIdentity:
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"META": [f"{__name__}.capture"]}, ["belay.W036"]),
+        ({"META": [f"{__name__}.capture"]}, ["belay.E036"]),
         ({"META": [f"{__name__}.capture"], "IDENTITY_META": []}, []),
         ({"META": ["django_belay.contrib.opentelemetry.carry"], "CARRY_LOCALE": True}, []),
     ],

@@ -22,7 +22,7 @@ ALLOWED_HOSTS, ROOT_URLCONF, STATIC_URL, TEMPLATES = [".test"], "urls", {STATIC_
 BELAY["QUEUES"]["chunks"] = 1
 BELAY["CRON_INTERVAL"] = 0.5
 BELAY["CRONS"] = {{
-    "south": {{"expression": "@yearly", "kind": "shop.record", "input": {{"text": "crons"}}, "options": {{"meta": {{"tenant": "south"}}}}}}
+    "south": {{"expression": "@yearly", "kind": "shop.record", "input": {{"text": "crons"}}, "schema": "south"}}
 }}
 """
 FILES = {
@@ -82,7 +82,6 @@ JOBS = """
     from asgiref.sync import sync_to_async
     from django_belay import Chunk
     from shop.models import add_entry
-    from shop.tenants import tenant_of
 
     @job(unique=True)
     def record(text: str = "on_failure"):
@@ -104,9 +103,7 @@ JOBS = """
 
     @job(queue="chunks", chunk=Chunk(size=2))
     def chunked(ctx, items: list[dict]):
-        for member in ctx.jobs:
-            with tenant_of(member.meta):
-                add_entry("chunk")
+        add_entry("chunk" if len(items) == 1 else "mixed chunk")
 
     @job(max_attempts=1)
     def schema():
@@ -120,7 +117,6 @@ CUSTOMERS = """
     from customers.models import Customer, Domain
     from shop.schedules import schedule_digest
     from shop.tasks import remind
-    from shop.tenants import current_tenant
 
     browsers, handles = {}, {}
     for name in "public", "north", "south", "operators":
@@ -138,7 +134,7 @@ CUSTOMERS = """
             isolated.enqueue(), awaited.enqueue(), chunked.enqueue(), remind.delay("task")
             schedule_digest("@every 2s")
             call = {"args": ["stored task"]}
-            schedules.put(f"remind:{name}", "@every 2s", remind.name, call, meta=current_tenant())
+            schedules.put(f"remind:{name}", "@every 2s", remind.name, call, schema=name)
     schedules.run_now("south")
     public = schema.enqueue()
     with schema_context("north"):
@@ -178,13 +174,14 @@ def test_django_tenants(guide):
     assert (get_entries("north"), get_entries("south")) == (north, south)
     assert guide("public.result(60)") == "public"
     guide.wait_for_state("failed", "orphan")
-    assert "DoesNotExist" in guide("str(orphan.refresh().job.errors)")
+    assert "it has no tenant" in guide("str(orphan.refresh().job.errors)")
 
     assert guide("probe.result(60)") == "north"
     # An operator's fork from the public schema stays with its tenant.
     assert guide("client.fork(probe.id).result(60)") == "north"
 
     check_access(guide)
+    check_schedule_form(guide)
     worker.terminate()
     mcp = project.manage("tenant_command", "belay_mcp", "--schema=north", "--user=owner", check=False)
     assert (mcp.returncode, "TRUSTED_SCHEMAS" in mcp.stderr) == (1, True), mcp.stderr
@@ -220,8 +217,13 @@ MIDDLEWARE, TEMPLATES, ROOT_URLCONF, BELAY["CRONS"] = [], [], None, {{}}
     project.start_worker()
     entries = {("row for North",), ("beat for North",)}
     guide.until(lambda: set(project.sql("SELECT text FROM north.shop_entry")) == entries)
-    preview = project.manage("tenant_command", "belay_import_beat", "--schema=north").stdout
-    assert "add the tenant 'north' to its meta" in preview
+    guide.execute("""
+        from django_belay import schedules
+
+        with schema_context("north"):
+            call_command("belay_import_beat", "--apply")
+    """)
+    assert guide("schedules.get('own').schema") == "north"
     guide.run_rest()
 
 
@@ -250,20 +252,35 @@ def check_access(guide):
     assert guide(f"browsers['north'].post('/admin/belay/job/', {action}).status_code") == 403
 
 
+def check_schedule_form(guide):
+    guide.execute("""
+        def save(page, **data):
+            url, data = f"/admin/belay/cron/{page}/", {"expression": "@yearly", "kind": "shop.digest", "catch_up": "none", **data}
+            preview = browsers["operators"].post(url, data).text
+            seen = preview.partition('name="seen" value="')[2].partition('"')[0]
+            return browsers["operators"].post(url, {**data, "seen": seen}).status_code
+    """)
+    assert guide("[save('add', name='new'), save('add', name='new', schema='south')]") == [200, 302]
+    assert guide("save('digest:north/change', schema='south', meta='{\"team\": 1}')") == 302
+    assert guide("[schedules.get(name).schema for name in ('new', 'digest:north')]") == ["south", "north"]
+
+
 def check_removal_of_tables(guide):
     guide.execute("""
         from django.core.checks import run_checks
 
         def get_warnings():
             connection.set_schema_to_public()
-            return [message.msg for message in run_checks(databases=["default"]) if message.id == "belay.W046"]
+            return [message.msg for message in run_checks(databases=["default"]) if message.id == "belay.E046"]
 
         connection.set_schema("north", include_public=False)
         call_command("belay_migrate", verbosity=0)
     """)
+    assert guide("get_warnings()") == []
+    guide.project.sql("CREATE TABLE north.belay_jobs (LIKE public.belay_jobs)")
     [warning] = guide("get_warnings()")
     assert warning.endswith(": 'north'.")
-    assert "belay.W046" in guide.project.manage("migrate").stderr
+    assert "belay.E046" in guide.project.manage("migrate", check=False).stderr
     guide.run_rest()
     assert guide("get_warnings()") == []
     tables = "SELECT DISTINCT schemaname::text FROM pg_tables WHERE starts_with(tablename, 'belay_')"

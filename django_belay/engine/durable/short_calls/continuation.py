@@ -12,7 +12,8 @@ from django_belay.contract.key_order import has_two_orders
 from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.durable_run import DurableRun
-from django_belay.engine.enqueueing.keys import CallKeys, list_versions
+from django_belay.engine.enqueueing.former_keys import list_versions
+from django_belay.engine.enqueueing.keys import CallKeys
 from django_belay.engine.enqueueing.rows import RowBuilder
 from django_belay.engine.legacy.inputs import has_older_order
 from django_belay.exceptions import ConfigurationError

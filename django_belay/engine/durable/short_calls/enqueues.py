@@ -23,7 +23,7 @@ from django_belay.engine.legacy.inputs import find_changed_originals
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, Park, Snooze
 from django_belay.records.debounce import is_next
-from django_belay.records.reserved import IDENTITY_PREFIX
+from django_belay.records.reserved import IDENTITY_PREFIX, SCHEMA_KEY
 from django_belay.registry import JobOptions, Registry
 
 #: The most combinations of aliases under which to look for a workflow or batch.
@@ -77,9 +77,10 @@ def _list_descriptions(job_run: DurableRun, jobs: Sequence[NewJob]) -> list[list
     if job_run.steps.history.version != 1:
         captured = {name for source in sources for name in source()}
         identity = services.options.identity_meta or ()
-        descriptions.append([_describe_row(job, services.registry, captured, identity) for job in jobs])
-        if identity:  # The record may be older than the IDENTITY_META setting.
-            descriptions.append([_describe_row(job, services.registry, captured, ()) for job in jobs])
+        with_schema = (SCHEMA_KEY, *identity) if SCHEMA_KEY in captured else identity
+        # The record may be older than the stored schema, or than the IDENTITY_META setting.
+        for names in dict.fromkeys([with_schema, identity, ()]):
+            descriptions.append([_describe_row(job, services.registry, captured, names) for job in jobs])
     if not job_run.run.is_first:
         traced = legacy.list_traced_keys(sources)
         descriptions.append([legacy.describe_row(job, _get_key(job), traced) for job in jobs])
@@ -106,8 +107,12 @@ def _describe_row(job: NewJob, registry: Registry, captured: set[str], identity:
     """Return what the caller has passed: the arguments, and the keys and ``meta`` that ``@job`` does not set."""
     definition = registry.find(job.kind)
     options = definition.options if definition else JobOptions()
-    ignored = (captured | options.meta.keys()).difference(identity)
-    meta = {name: value for name, value in job.meta.items() if not (name in ignored or is_reserved(name))}
+    ignored = captured | options.meta.keys()
+    meta = {
+        name: value
+        for name, value in job.meta.items()
+        if name in identity or not (name in ignored or is_reserved(name))
+    }
     key = _get_key(job)
     if options.unique or is_next(key) or key.startswith(DERIVED_PREFIX):
         key = ""

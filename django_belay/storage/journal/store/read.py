@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
-from django_belay.contract.job import Job
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL, State
 from django_belay.records.lines import SERIAL_LINE
@@ -88,6 +88,20 @@ class ReadOperations(Operations):
             or key.removeprefix(SERIAL_LINE) in indexes.lines
             or indexes.find_retained_key(key)
         ]
+
+    @locked
+    def list_key_holders(
+        self, txn: Transaction, keys: Sequence[str], names: Sequence[str]
+    ) -> list[tuple[str, JSON]]:
+        indexes, found = txn.indexes, {}
+        for key in keys:
+            line = indexes.lines.get(key.removeprefix(SERIAL_LINE), ())
+            job_ids = [indexes.open_keys.get(key), indexes.find_retained_key(key), *(pk for _, pk in line)]
+            for job_id in filter(None, job_ids):
+                meta = row_to_job(txn.get(job_id)).meta
+                items = {name: meta[name] for name in names if isinstance(meta, dict) and name in meta}
+                found[key, repr(items)] = key, items
+        return list(found.values())
 
     @locked
     def list_links(self, txn: Transaction, job_id: int) -> list[int]:

@@ -1,0 +1,126 @@
+"""Read and switch the schemas of django-tenants, without importing that package.
+
+``capture_schema()`` and ``run_in_schema()`` are the first ``META`` function and the outermost middleware of a
+project that uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from django.apps import AppConfig, apps
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_belay.contract.job import JSON
+from django_belay.exceptions import ConfigurationError
+from django_belay.records.reserved import SCHEMA_KEY
+from django_belay.records.tenancy import get_schema
+
+if TYPE_CHECKING:
+    from django_belay.engine.contexts.sync_context import CallNext
+
+
+def is_installed() -> bool:
+    return apps.is_installed("django_tenants")
+
+
+def has_schemas() -> bool:
+    """Return whether the database backend of django-tenants is in use."""
+    return is_installed() and hasattr(connections[get_alias()], "set_tenant")
+
+
+def get_alias() -> str:
+    """Return the alias of the database that has the tenants' schemas."""
+    return getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)
+
+
+def get_public_schema() -> str:
+    return getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+
+
+def get_tenant_schema(holder: BaseDatabaseWrapper | object) -> str | None:
+    """Return the schema of a connection or a tenant, or ``None`` if it is public or there are no tenants."""
+    schema = getattr(holder, "schema_name", None)
+    return schema if schema and schema != get_public_schema() and is_installed() else None
+
+
+def get_current_schema() -> str | None:
+    """Return the calling thread's tenant schema, or ``None`` if it is public or there are no tenants."""
+    return get_tenant_schema(connections[get_alias()]) if is_installed() else None
+
+
+def capture_schema() -> dict[str, JSON]:
+    return {SCHEMA_KEY: get_current_schema()}
+
+
+def add_schema(options: Mapping[str, Any], schema: str) -> dict[str, Any]:
+    """Return a schedule's options with a schema in their ``meta``. An invalid ``meta`` is reported later."""
+    meta = options.get("meta") or {}
+    if not isinstance(meta, Mapping):
+        return dict(options)
+    return {**options, "meta": {**meta, SCHEMA_KEY: None if schema == get_public_schema() else schema}}
+
+
+def run_in_schema(context: Any, call_next: CallNext) -> Any:
+    """Run a job in the schema that enqueued it. The jobs of a chunk all have the same one."""
+    job = context.jobs[0] if hasattr(context, "jobs") else context.job
+    schema = get_schema(job.meta)
+    with use_schema(None):
+        if schema is not None:
+            connection: Any = connections[get_alias()]
+            connection.set_tenant(_load_tenant(schema))
+        return call_next(context)
+
+
+@contextmanager
+def use_schema(schema: str | None) -> Iterator[None]:
+    """Switch to a schema without a query. On exit, undo that and any switch that the block has made."""
+    if not has_schemas():
+        yield
+        return
+    connection: Any = connections[get_alias()]
+    previous = connection.tenant, connection.include_public_schema
+    try:
+        connection.set_schema(schema or get_public_schema())
+        yield
+    finally:
+        connection.set_tenant(*previous)
+
+
+def _load_tenant(schema: str) -> Any:
+    """Return a schema's tenant. PostgreSQL would silently use the public tables in place of a missing schema."""
+    model = apps.get_model(getattr(settings, "TENANT_MODEL"))  # noqa: B009 - unknown to the type checker
+    tenant = model._default_manager.using(get_alias()).filter(schema_name=schema).first()
+    with connections[get_alias()].cursor() as cursor:
+        cursor.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", [schema])
+        if tenant is None or cursor.fetchone() is None:
+            missing = "it has no tenant" if tenant is None else "it does not exist"
+            raise ConfigurationError(f"The job cannot run in its schema {schema!r:.80}, because {missing}.")
+    return tenant
+
+
+def is_shared_app(label: str) -> bool:
+    """Return whether the public schema has an app's tables."""
+    if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+        names = getattr(settings, "TENANT_TYPES", {})[get_public_schema()]["APPS"]
+    else:
+        names = getattr(settings, "SHARED_APPS", ())
+    return _is_listed(apps.get_app_config(label), names)
+
+
+def is_tenant_app(label: str) -> bool:
+    """Return whether the schemas of any type of tenant have their own copies of an app's tables."""
+    if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+        types = getattr(settings, "TENANT_TYPES", {})
+        names = [name for key in types.keys() - {get_public_schema()} for name in types[key]["APPS"]]
+    else:
+        names = getattr(settings, "TENANT_APPS", [])
+    return any(app.label == label and _is_listed(app, names) for app in apps.get_app_configs())
+
+
+def _is_listed(app: AppConfig, names: Collection[str]) -> bool:
+    return app.name in names or f"{type(app).__module__}.{type(app).__name__}" in names
