@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 from typing import Any
 
 from django.apps import AppConfig, apps
@@ -58,6 +59,10 @@ class BelayConfig(AppConfig):
             from django_belay.contrib.celery import install
 
             install(config.celery)
+        if "celery.app.base" in sys.modules:  # The project has a Celery app.
+            from django_belay.contrib.celery import recorded_sends
+
+            recorded_sends.install()
         take_over.on_ready(self)
 
     def install_router(self) -> None:

@@ -21,8 +21,8 @@ from django_belay.engine.durable.running_job import (
     RunningJob,
     note_data_to_save,
     note_saved,
-    note_task_sent,
 )
+from django_belay.engine.durable.short_calls.foreign_tasks import Task
 from django_belay.engine.durable.short_calls.next_call import was_next
 from django_belay.engine.durable.step_calls import step_call
 from django_belay.engine.durable.step_calls.argument_watch import examine_arguments
@@ -38,6 +38,7 @@ __all__ = [
     "AnswerWait",
     "EnqueueCall",
     "RunningJob",
+    "Task",
     "as_timeout",
     "call_step",
     "find_answer",
@@ -49,7 +50,6 @@ __all__ = [
     "note_data_to_save",
     "note_rejected_input",
     "note_saved",
-    "note_task_sent",
     "replay",
     "snooze_for_newer_code",
     "wait_for",

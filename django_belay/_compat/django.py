@@ -11,6 +11,7 @@ import threading
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from itertools import islice
 from traceback import walk_tb
 from typing import Any, cast
@@ -160,7 +161,7 @@ def watch_commits(connection: Any, on_error: Callable[[Callback, list[Callback]]
     def run_callbacks() -> None:
         remaining = connection.run_on_commit  # Django removes each entry before it calls it.
         entries = remaining.copy()
-        _wrap_observed(remaining)
+        _apply_wrappings(remaining)
         try:
             type(connection).run_and_clear_commit_hooks(connection)
         except BaseException:
@@ -173,47 +174,45 @@ def watch_commits(connection: Any, on_error: Callable[[Callback, list[Callback]]
         vars(connection).setdefault("run_and_clear_commit_hooks", run_callbacks)
 
 
-class _RobustObserver:
-    """A callback that does nothing but name the entries to observe, so that a rollback discards it with them."""
+class _Wrapping:
+    """A callback that does nothing but name the entries to wrap, so that a rollback discards it with them."""
 
-    def __init__(self, entries: list[Any], on_error: Callable[[Exception], None]) -> None:
-        self.entries, self.on_error = entries, on_error
+    def __init__(self, entries: list[Any], call: Callable[..., None]) -> None:
+        self.entries, self.call = entries, call
 
     def __call__(self) -> None: ...
 
-    def wrap(self, callback: Callback) -> Callback:
-        def call() -> None:
-            try:
-                callback()
-            except Exception as error:
-                self.on_error(error)
-                raise
 
-        call.__qualname__ = getattr(callback, "__qualname__", type(callback).__name__)  # Django logs it.
-        return call
+def wrap_callbacks(
+    connection: Any, start: int, is_wanted: Callable[[Callback], bool], call: Callable[..., None]
+) -> bool:
+    """At the commit, pass the wanted callbacks from an index on to ``call(callback, is_robust=...)``.
 
-
-def observe_robust_callbacks(connection: Any, start: int, on_error: Callable[[Exception], None]) -> None:
-    """Pass on the exceptions of the ``robust=True`` callbacks from an index on, which Django only logs.
-
-    This needs ``watch_commits()``.
+    Return whether there are any. One that is already wrapped keeps its wrapper. This needs ``watch_commits()``.
     """
-    entries = [entry for entry in connection.run_on_commit[start:] if entry[2]]
+    pending = connection.run_on_commit[start:]
+    taken = {id(entry[0]) for _, one, _ in pending if type(one) is _Wrapping for entry in one.entries}
+    entries = [
+        entry
+        for entry in pending
+        if type(entry[1]) is not _Wrapping and id(entry[0]) not in taken and is_wanted(entry[1])
+    ]
     if entries:
-        connection.on_commit(_RobustObserver(entries, on_error))
+        connection.on_commit(_Wrapping(entries, call))
+    return bool(entries)
 
 
-def _wrap_observed(entries: list[Any]) -> None:
-    observers = [callback for _, callback, _ in entries if type(callback) is _RobustObserver]
-    if not observers:
+def _apply_wrappings(entries: list[Any]) -> None:
+    wrappings = [callback for _, callback, _ in entries if type(callback) is _Wrapping]
+    if not wrappings:
         return
     # An entry is identified by its own set of savepoints, because a rollback to a savepoint copies the tuples.
     indexes = {id(savepoints): index for index, (savepoints, _, _) in enumerate(entries)}
-    for observer in observers:
-        for savepoints, _, _ in observer.entries:
+    for wrapping in wrappings:
+        for savepoints, callback, is_robust in wrapping.entries:
             index = indexes.get(id(savepoints))
             if index is not None:
-                entries[index] = savepoints, observer.wrap(entries[index][1]), True
+                entries[index] = savepoints, partial(wrapping.call, callback, is_robust=is_robust), False
 
 
 def has_execute_wrappers(connection: Any) -> bool:

@@ -1,19 +1,17 @@
-"""Notice the failure of a step's ``on_commit()`` callbacks. The step is recorded by then, so nothing repeats them."""
+"""Hand a step's ``on_commit()`` callbacks to the engine. The step is recorded by then, so no retry repeats them."""
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from django_belay._compat.django import (
     count_commit_callbacks,
     is_test_block,
-    list_commit_callbacks,
     list_connections,
-    observe_robust_callbacks,
+    wrap_callbacks,
 )
 from django_belay.deferred import EngineCallback, always_runs, has_priority
-from django_belay.storage.base.job_transaction import ReportCallbackError, WatchedCallbacks
+from django_belay.storage.base.job_transaction import CallbackRunner, WatchedCallbacks
 
 
 def watch_callbacks() -> list[WatchedCallbacks]:
@@ -32,12 +30,11 @@ class StepCallbacks:
         self._connection = connection
         self._earlier = count_commit_callbacks(connection, has_priority)
 
-    def on_error(self, report: ReportCallbackError) -> None:
+    def run_with(self, runner: CallbackRunner) -> None:
         connection = self._connection
         added = count_commit_callbacks(connection, has_priority) - self._earlier
-        if added > 0 and any(map(_can_be_lost, list_commit_callbacks(connection, start=-added))):
-            observe_robust_callbacks(connection, -added, lambda error: report(error, is_robust=True))
-            EngineCallback(connection, lambda: None, lambda: report(sys.exception(), is_robust=False))
+        if added > 0 and wrap_callbacks(connection, -added, _can_be_lost, runner.call):
+            EngineCallback(connection, lambda: None, runner.skip)
 
 
 def _can_be_lost(callback: object) -> bool:

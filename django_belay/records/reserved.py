@@ -111,7 +111,6 @@ FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced r
 AGAIN = _step("$again:<n>:<record>", "A failure of a call that ran again after an accident.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
-SETTLES = _step("$abort:settles:<call>", "The undos whose work a `@step` call is about to do.", _HIDDEN)
 SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)
 #: A replay ignores every record with the prefix of ``SHARING``.
 CALL_KEY = _step(
@@ -123,6 +122,12 @@ CALL_KEY = _step(
 GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
 RAISED = _step(
     "$sharing:raised:<step>", "The job continued after a `ctx.step()` call raised.", _HIDDEN, _NOT_FORKED
+)
+CALLBACK = _step(
+    "$sharing:callback:<n>",
+    "A step's `on_commit()` callback failed or, with `:done`, then succeeded.",
+    _HIDDEN,
+    _NOT_FORKED,
 )
 RACE = _step("$sharing:race:<call>", "When a synchronous `ctx.first()` began.", _HIDDEN, _NOT_FORKED)
 #: See ``run_rules.py``.

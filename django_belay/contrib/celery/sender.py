@@ -15,7 +15,6 @@ from celery import Celery, Task
 
 from django_belay import conf
 from django_belay._api import enqueue
-from django_belay._api.boundary import running
 from django_belay._api.options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES
 from django_belay.contract.job import NewJob
@@ -32,7 +31,6 @@ from django_belay.contrib.celery.routing import find_queue, is_bridged, job_opti
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.contexts.sync_context import get_job_run
 from django_belay.engine.run import expect_result
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
@@ -62,10 +60,7 @@ class SenderMixin:
     def _send(self, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any) -> Any:
         if is_bridged(name, find_queue(self.app, options)):
             producer, message = JobProducer(self.app, options), _compat.without_sent_event(message)
-        result = send(producer, name, message, **options)
-        if current_job_run.get() is not None:
-            running.note_task_sent(name)
-        return result
+        return send(producer, name, message, **options)
 
 
 class JobProducer:

@@ -87,6 +87,7 @@ def _create_starter(thread: Thread) -> Starter | None:
         parents=outer.parents,
         step=outer.step,
         is_task=True,
+        steps=-1,  # Its calls have position 0, so that they never take the place of one of the starter's steps.
         counts=outer.counts,
         tasks=outer.tasks,
     )

@@ -20,7 +20,7 @@ from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import is_handling_interrupt
-from django_belay.engine.durable.short_calls import enqueues
+from django_belay.engine.durable.short_calls import enqueues, foreign_tasks
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.storage.base import Inserted
@@ -66,6 +66,16 @@ class RunningJob:
         """
         names = [f"{verb}-{fingerprint(identity)[:12]}" for identity in identities]
         return send_once(self._job_run, description, names, send, skip)
+
+    def send_task_once(
+        self,
+        task: foreign_tasks.Task,
+        send: Callable[[], T],
+        encode: Callable[[T], str],
+        decode: Callable[[str | None], T],
+    ) -> T:
+        """Send another framework's task, unless an earlier run has. See ``foreign_tasks.send_once()``."""
+        return foreign_tasks.send_once(self._job_run, task, send, encode, decode)
 
     def begin_enqueue(self, jobs: Sequence[NewJob], random_id: str | None) -> EnqueueCall | None:
         """Count an enqueue. Return ``None`` if it must insert its rows whatever earlier runs did.
@@ -208,10 +218,3 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
         # In a transaction, the row may be new after all: an earlier run may have rolled it back.
         if list_transactions and not list_transactions():
             path_checks.note_insert(job_run.calls, job_run.run.job, instance._meta.label)
-
-
-def note_task_sent(name: str) -> None:
-    """Note that the caller has sent another framework's task, which a replay does not skip as it skips an enqueue."""
-    job_run = current_job_run.get()
-    if job_run is not None and not job_run.run.is_first and job_run.accepts_calls and is_outside_steps():
-        path_checks.note_task(job_run.calls, job_run.run.job, name)

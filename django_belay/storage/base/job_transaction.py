@@ -38,15 +38,21 @@ def find_job_transaction() -> JobTransaction | None:
     return transaction if transaction is not None and transaction.is_active() else None
 
 
-class ReportCallbackError(Protocol):
-    def __call__(self, error: BaseException | None, *, is_robust: bool) -> None: ...
+class CallbackRunner(Protocol):
+    def call(self, callback: Callable[[], object], *, is_robust: bool) -> None:
+        """Call a commit callback, and handle its exceptions."""
+        ...
+
+    def skip(self) -> None:
+        """Note that Django has skipped a callback because an earlier one raised."""
+        ...
 
 
 class WatchedCallbacks(Protocol):
     """The commit callbacks that a step adds to a transaction."""
 
-    def on_error(self, report: ReportCallbackError) -> None:
-        """Call ``report`` if one of those added so far raises, or is skipped because an earlier callback raised."""
+    def run_with(self, runner: CallbackRunner) -> None:
+        """Have the commit pass those added so far to ``runner``, unless an inner step's runner has them."""
         ...
 
 

@@ -1,88 +1,94 @@
-"""A job that sends another framework's task again when it resumes gets a warning, and no other job does."""
+"""A Celery task that a job sends is recorded like an enqueue."""
 
 import pytest
+from celery import Celery, chord, group
+from celery.signals import before_task_publish
+from django.db import transaction
 
-from django_belay import step
-from django_belay.engine.durable.running_job import note_task_sent
+from django_belay import client, step
+from django_belay.contrib.celery import recorded_sends
+from django_belay.exceptions import ReplayDiverged
 from django_belay.testing import drain
 from tests.integration.api import programs
-from tests.integration.api.programs import ado, deploy, do, do_in_retry, fail_once, finish, reported, start
+from tests.integration.api.programs import deploy, do, fail_once, finish, last_error, start
 
 clock = programs.clock
-WARNING = (
-    "It sent the task 'shop.mail' in code that runs again whenever the job resumes. Send the task in a step."
-)
+app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False, fixups=[])
 
 
-def send():
-    note_task_sent("shop.mail")
+@app.task(name="shop.mail", shared=False)
+def mail(*_): ...
 
 
-def between_steps():
-    do("charge")
-    send()
-    do_in_retry("ship")
+@pytest.fixture(autouse=True)
+def sent():
+    """The IDs of the tasks that reach the broker."""
+
+    def note(headers, **_):
+        ids.append(headers["id"])
+
+    ids = []
+    recorded_sends.install()
+    before_task_publish.connect(note)
+    yield ids
+    before_task_publish.disconnect(note)
 
 
-def before_a_wait(ctx):
-    send()
-    ctx.wait_signal("go")
+WAYS = {
+    "delay": (lambda: mail.delay(7), 1),
+    "countdown": (lambda: mail.apply_async([7], countdown=5), 1),
+    "by name": (lambda: app.send_task("shop.other", kwargs={"order": 7}), 1),
+    "twice": (lambda: mail.delay(7) and mail.delay(7), 2),
+    "chain": (lambda: (mail.s(1) | mail.s(2)).delay(), 1),
+    "group": (lambda: group(mail.s(number) for number in range(9))(), 9),
+    "chord": (lambda: chord([mail.s(1), mail.s(2)])(mail.s()), 2),
+    "committed": (transaction.atomic(lambda: mail.delay(7)), 1),
+}
 
 
-async def before_a_sleep(ctx):
-    await ado("charge")
-    send()
-    await ctx.sleep("packing", 60)
+@pytest.mark.parametrize(("send", "count"), WAYS.values(), ids=WAYS)
+def test_every_run_gets_the_same_result_without_sending_again(send, count, sent):
+    results = []
+
+    def main(ctx):
+        results.append(send().as_tuple())
+        ctx.sleep("first", 60)
+        do("ship")
+        ctx.sleep("second", 60)
+
+    handle = start(main)
+    assert not client.replay(handle.id).divergences
+    assert (finish(handle), len(sent)) == ("succeeded", count)
+    assert results == results[:1] * 4
 
 
-def in_a_step(ctx):
-    step(name="send")(send)()
-    ctx.wait_signal("go")
+def test_async_job(sent):
+    async def main(ctx):
+        mail.delay(7)
+        await ctx.sleep("pause", 60)
+
+    assert (finish(start(main)), len(sent)) == ("succeeded", 1)
 
 
-def after_the_last_wait(ctx):
-    do("charge")
-    ctx.wait_signal("go")
-    send()
-    do("ship")
+def test_step_that_waits(sent):
+    def main(ctx):
+        step(name="notify")(lambda: [mail.delay(7).id, ctx.sleep("pause", 60)])()
+
+    assert (finish(start(main)), len(sent)) == ("succeeded", 1)
 
 
-def in_a_handler_that_ends_the_run(ctx):
-    try:
-        if ctx.attempt == 2:
-            raise ConnectionError
-    except ConnectionError:
-        send()
-        raise
-    do("charge")
-    fail_once()
+def test_failed_attempt_sends_again(sent):
+    assert (finish(start(lambda: mail.delay(7) and fail_once())), len(sent)) == ("succeeded", 2)
 
 
-@pytest.mark.parametrize(
-    ("function", "is_repeated"),
-    [
-        (between_steps, True),
-        (before_a_wait, True),
-        (before_a_sleep, True),
-        (in_a_step, False),
-        (after_the_last_wait, False),
-        (in_a_handler_that_ends_the_run, False),
-    ],
-)
-def test_only_a_repeated_task_is_reported(function, is_repeated, caplog):
-    assert finish(start(function)) == "succeeded"
-    assert (WARNING in caplog.text, WARNING in reported()) == (is_repeated, is_repeated)
+def test_other_arguments_freeze_the_job_before_they_are_sent(sent):
+    def define(order):
+        return lambda ctx: [mail.delay(order).id, do("ship"), ctx.wait_signal("go")]
 
-
-def test_interrupting_drain_issues_a_warning():
-    deploy(before_a_sleep).enqueue()
-    with pytest.warns(RuntimeWarning, match=WARNING):
-        drain(interrupt=True, with_scheduled=True, raise_failures=True)
-
-
-@pytest.mark.filterwarnings("error")
-def test_warning_does_not_fail_a_test_that_turns_warnings_into_errors(caplog):
-    handle = deploy(before_a_sleep).enqueue()
-    drain(interrupt=True, with_scheduled=True, raise_failures=True)
-    assert handle.refresh().state == "succeeded"
-    assert WARNING in caplog.text
+    handle = start(define(7))
+    deploy(define(8))
+    handle.signal("go")
+    with pytest.raises(ReplayDiverged):
+        drain()
+    assert (handle.refresh().state, len(sent)) == ("paused", 1)
+    assert "a call of the task shop.mail" in last_error(handle)

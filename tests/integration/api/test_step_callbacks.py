@@ -1,4 +1,4 @@
-"""A recorded step's ``on_commit()`` callbacks are never repeated, so their failure is reported on the job."""
+"""A recorded step's ``on_commit()`` callbacks get its attempts, and the job stops if one is lost."""
 
 from contextlib import suppress
 from functools import partial
@@ -12,8 +12,10 @@ from django.db import connection, transaction
 from django.urls import reverse
 
 from django_belay import client, step
+from django_belay.exceptions import ReplayDiverged
+from django_belay.testing import drain
 from tests.integration.api import programs
-from tests.integration.api.programs import do, done, fail_once, finish, later, reported, start
+from tests.integration.api.programs import do, done, fail_once, finish, last_error, later, reported, start
 
 clock = programs.clock
 
@@ -46,12 +48,84 @@ async def async_job():
     await sync_to_async(atomic_step)()
 
 
+def settle(handle):
+    with suppress(ReplayDiverged):
+        drain(with_scheduled=True, raise_failures=False)
+    drain(with_scheduled=True)  # A freeze ends the first drain.
+    return handle.refresh().state
+
+
+def run(main):
+    return settle(programs.deploy(main).enqueue())
+
+
 @pytest.mark.parametrize("main", [atomic_step, named_step, step_in_a_block, async_job])
-def test_failed_callback_is_reported(main):
-    assert (finish(start(main)), done, Group.objects.count()) == ("succeeded", ["job"], 1)
-    assert "needs attention. Step 'sign_up#1' committed" in reported()
-    assert "raised ConnectionError, so Django skipped" in reported()
-    assert "example.com" not in reported()
+def test_lost_callback_freezes_the_job_until_a_person_accepts_that(main):
+    handle = programs.deploy(main).enqueue()
+    assert (settle(handle), done) == ("paused", ["callback", "job"])
+    assert "Step 'sign_up#1' committed, but its on_commit() callback raised ConnectionError." in last_error(
+        handle
+    )
+    assert "example.com" not in last_error(handle)
+    handle.unfreeze()
+    assert settle(handle) == "paused"
+    client.accept_divergence(handle.id)
+    assert (settle(handle), done, Group.objects.count()) == ("succeeded", ["callback", "job"], 1)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("options", "failures", "attempts", "state"),
+    [
+        ({}, 2, 3, "succeeded"),
+        ({}, 3, 3, "paused"),
+        ({"max_attempts": 5}, 4, 5, "succeeded"),
+        ({"give_up_on": ConnectionError}, 1, 1, "paused"),
+    ],
+)
+def test_callback_gets_the_attempts_of_its_step(options, failures, attempts, state, is_nested):
+    def mail():
+        done.append("mail")
+        if len(done) <= failures:
+            raise ConnectionError
+
+    @step(atomic=not is_nested, **options)
+    def register():
+        Group.objects.create()
+        transaction.on_commit(mail)
+
+    def main(ctx):
+        step(name="outer", atomic=True)(lambda: register())() if is_nested else register()
+        ctx.sleep("pause", 60)
+
+    assert (run(main), len(done), Group.objects.count()) == (state, attempts, 1)
+
+
+def test_each_lost_callback_needs_its_own_acceptance():
+    @step(atomic=True)
+    def invite():
+        transaction.on_commit(partial(send, "ann"))
+
+    handle = programs.deploy(lambda: [invite(), invite()]).enqueue()
+    for _ in range(2):
+        assert settle(handle) == "paused"
+        client.accept_divergence(handle.id)
+    assert settle(handle) == "succeeded"
+
+
+def test_cancelling_the_frozen_job_runs_its_cleanup():
+    def main(ctx):
+        ctx.on_abort(do, "undo")
+        try:
+            atomic_step()
+            ctx.wait_signal("go")
+        finally:
+            do("handler")
+
+    handle = programs.deploy(main).enqueue()
+    assert settle(handle) == "paused"
+    handle.cancel()
+    assert (settle(handle), sorted(done[2:])) == ("cancelled", ["handler", "undo"])
 
 
 def test_robust_callback_is_shown_as_a_warning(admin_client):
@@ -63,19 +137,19 @@ def test_robust_callback_is_shown_as_a_warning(admin_client):
     call_command("belay_jobs", "show", str(handle.id), stdout=output)
     page = admin_client.get(reverse("admin:belay_job_change", args=[handle.id])).content.decode()
     for text in (output.getvalue(), page):
-        assert "raised ConnectionError. A retry" in text
+        assert "robust on_commit() callback raised ConnectionError." in text
         assert "Divergence" not in text
     assert not client.replay(handle.id).divergences
 
 
-def test_job_can_still_handle_the_exception():
+def test_job_cannot_hide_a_lost_callback():
     def main():
         try:
             atomic_step()
-        except ConnectionError:
+        except Exception:
             do("letter")
 
-    assert (finish(start(main)), done) == ("succeeded", ["letter", "job"])
+    assert (run(main), done) == ("paused", ["callback", "job"])
 
 
 @pytest.mark.parametrize(
@@ -87,13 +161,13 @@ def test_job_can_still_handle_the_exception():
         (lambda: step(name="inner")(lambda: Group.objects.create().pk)(), False),
     ],
 )
-def test_callback_of_the_job_is_reported_if_it_skips_that_of_a_step(work, is_lost):
+def test_callback_of_the_job_freezes_it_if_it_skips_that_of_a_step(work, is_lost):
     def main(ctx):
         with transaction.atomic():
             transaction.on_commit(fail_once)
             ctx.step("work", lambda: bool(work()))
 
-    assert (finish(start(main)), bool(reported())) == ("succeeded", is_lost)
+    assert run(main) == ("paused" if is_lost else "succeeded")
 
 
 def test_finished_and_rolled_back_callbacks_are_not_reported():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from itertools import takewhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import Job
@@ -175,13 +175,7 @@ def check_transaction(calls: Calls) -> None:
 def note_insert(calls: Calls, job: Job, model: str) -> None:
     """Note a row that the job has created outside its steps, at a point that an earlier run may have passed."""
     if later := _find_call_ahead(calls, job):
-        _get_repeats(calls).insert = model, later
-
-
-def note_task(calls: Calls, job: Job, task: str) -> None:
-    """Like ``note_insert()``, for another framework's task that the job has sent."""
-    if later := _find_call_ahead(calls, job):
-        _get_repeats(calls).tasks[task] = later
+        calls.repeats = Repeats(model, later)
 
 
 def _find_call_ahead(calls: Calls, job: Job) -> str | None:
@@ -194,26 +188,14 @@ def _find_call_ahead(calls: Calls, job: Job) -> str | None:
     )
 
 
-def _get_repeats(calls: Calls) -> Repeats:
-    with calls.creation_lock:
-        calls.repeats = calls.repeats or Repeats()
-        return calls.repeats
+class Repeats(NamedTuple):
+    """The model of the latest row that a job has created outside its steps, and the call that was ahead."""
 
-
-class Repeats:
-    """The latest row and the tasks that a job has created outside its steps, each with the call that was ahead."""
-
-    def __init__(self) -> None:
-        self.insert: tuple[str, str] | None = None
-        self.tasks: dict[str, str] = {}
+    model: str
+    later: str
 
     def check(self, calls: Calls) -> None:
-        """Report them once the run has reached that call, which shows that it is replaying."""
-        for task, later in list(self.tasks.items()):
-            if later in calls.history.used:
-                self.tasks.pop(task, None)
-                problem = f"It sent the task {task!r} in code that runs again whenever the job resumes."
-                calls.steps.divergences.warn(problem, "Send the task in a step.")
-        if self.insert and self.insert[1] in calls.history.used:
-            problem = f"It created a row of {self.insert[0]} in code that an earlier run had already run."
+        """Report the row once the run has reached that call, which shows that it is replaying."""
+        if self.later in calls.history.used:
+            problem = f"It created a row of {self.model} in code that an earlier run had already run."
             calls.diverge(problem, "Create the row in a step.")

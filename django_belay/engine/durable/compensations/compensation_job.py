@@ -16,6 +16,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.durable.compensations.ownership import take_compensations
 from django_belay.engine.durable.compensations.resolution import Mismatch, resolve
+from django_belay.engine.durable.compensations.settlement import settle
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import report_child_work
 from django_belay.exceptions import Cancel, Snooze
@@ -79,6 +80,7 @@ def _take_over(job_run: DurableRun) -> tuple[list[Step], Sequence[Step]]:
     check_input_not_erased(job.id, job.input)
     if not applies(storage, abort, job):
         raise Cancel("the job was retried")
+    settle(job_run.services, job, now)
     marker = NewStep(name=COMPENSATING, value=envelope.encode(abort.number))
     written = storage.put_step(job.id, marker, now=now)
     if written.value != marker.value or written.status.state == "succeeded":

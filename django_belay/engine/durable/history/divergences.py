@@ -37,12 +37,16 @@ class Divergences:
 
     def add(self, problem: str, cure: str, *, is_fixable: bool = True) -> None:
         """Report a divergence. If other code would diverge too, it is not fixable and never freezes the job."""
+        self.note(problem, cure, is_fixable=is_fixable)
+        self.check()
+
+    def note(self, problem: str, cure: str, *, is_fixable: bool = True) -> None:
+        """Like ``add()``, but leave it to the next ``check()`` to stop the run."""
         text = f"{problem} {cure}"
         if is_fixable and self.difference is None:
             self.difference = problem
         if text not in self.found and len(self.found) < MAX_REPORTS:
             self.found.append(text)
-        self.check()
 
     def warn(self, problem: str, cure: str) -> None:
         """Report lost work on the job. Unlike a divergence, this never stops it."""

@@ -33,6 +33,7 @@ class StepSpec:
     atomic: bool = False
     convert: Callable[[Any], Any] = lambda value: value
     describe: Callable[[Any], Header] | None = None
+    get_callback_delay: Callable[[Exception, int], float | None] | None = None
 
 
 class StepCosts(StepRecords):

@@ -13,6 +13,7 @@ from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.history import callbacks
 from django_belay.engine.durable.history.budgets import Budgets
 from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.earlier_calls import EarlierCalls
@@ -70,6 +71,9 @@ class StepRecords:
         with self._load_lock:  # The steps of an async job can run concurrently.
             if self._history is None:
                 self._history = History(() if self._run.is_first else self._read_history())
+                for problem in callbacks.iter_lost(self._history.steps, self._run.job.id):
+                    if acceptance.name_record(problem) not in self._history.steps:
+                        self.divergences.note(problem, callbacks.CURE)
             return self._history
 
     @property
@@ -134,6 +138,12 @@ class StepRecords:
                 raise LeaseLost
             self._remember(step, written.value)
         return unwrap(envelope.decode(written.value))
+
+    def record_quietly(self, name: str, value: Any) -> None:
+        """Record a reserved step, even if the run must stop."""
+        step = NewStep(name=name, value=envelope.encode(value))
+        with self._run.uninterrupted(), self.write_lock:
+            self._remember(step, self._write(step).value)
 
     def record_with(self, name: str, operation: Callable[[datetime], bytes | None]) -> bytes | None:
         """Record a step with a storage operation that also makes other changes. Return its value, if it is stored.

@@ -15,6 +15,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.history.callbacks import Callbacks
 from django_belay.engine.durable.history.open_blocks import OpenBlocks
 from django_belay.engine.durable.history.step_costs import CHARGED, FREE, StepCosts, StepSpec, resolve_cost
 from django_belay.engine.run import Run
@@ -150,7 +151,7 @@ class Steps(StepCosts):
             self.blocks.add(spec.name, self)
             changed = transactions and list(filter(partial(self._has_changed, spec.name), transactions))
             if changed:
-                self._record_with(changed, step, header)
+                self._record_with(changed, spec, step, header)
                 return decoded
             requested_at = self._services.clock.now()
             with self.write_lock:
@@ -160,7 +161,7 @@ class Steps(StepCosts):
             return stored
 
     def _record_with(
-        self, transactions: Sequence[WatchedTransaction], step: NewStep, header: Header | None
+        self, transactions: Sequence[WatchedTransaction], spec: StepSpec, step: NewStep, header: Header | None
     ) -> None:
         """Charge a step now, but record it only if the transactions that it wrote in commit.
 
@@ -189,18 +190,11 @@ class Steps(StepCosts):
         self._uncommitted[step.name] = uncommitted
         self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
         for transaction in transactions:
-            transaction.callbacks.on_error(partial(self._report_callback, step.name))
+            transaction.callbacks.run_with(self._create_runner(spec))
         self._raise_if_stopped(status)
 
-    def _report_callback(self, name: str, error: BaseException | None, *, is_robust: bool) -> None:
-        skipped = "" if is_robust else ", so Django skipped any later callbacks"
-        self.divergences.warn(
-            f"Step {name!r} committed, but an on_commit() callback raised {type(error).__name__}{skipped}. "
-            "A retry does not call the step's callbacks again.",
-            "Check whether their work is missing, and move it to the next step.",
-        )
-        with self._run.uninterrupted():
-            self.retry(self.divergences.save)
+    def _create_runner(self, spec: StepSpec) -> Callbacks:
+        return Callbacks(self._run, self._services, self, spec.name, spec.get_callback_delay)
 
     def _mark_transaction(self, name: str, price: Cost | NewStep = FREE) -> RunStatus:
         """Charge for a step outside its transaction, and place it after all records so far."""
@@ -252,10 +246,8 @@ class Steps(StepCosts):
 
     def record_block_result(self, record: str, result: BlockResult) -> None:
         """Record how the block of a tentative record has ended, even if the run must stop."""
-        step = NewStep(name=get_ended_step(record), value=envelope.encode(result.value))
-        if record in self.history.steps and not self.find(step.name):
-            with self._run.uninterrupted(), self.write_lock:
-                self._remember(step, self._write(step).value)
+        if record in self.history.steps and not self.find(get_ended_step(record)):
+            self.record_quietly(get_ended_step(record), result.value)
 
     def _is_rolled_back(self, name: str) -> bool:
         return any(is_rolled_back() for is_rolled_back in self._rollbacks[name])
@@ -344,7 +336,7 @@ class Steps(StepCosts):
                     unrecorded_cost = resolve_cost(spec.cost, value)
                 run.check()
                 for callbacks in watched:
-                    callbacks.on_error(partial(self._report_callback, spec.name))
+                    callbacks.run_with(self._create_runner(spec))
                 self.blocks.record_ended(self)
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
@@ -364,7 +356,9 @@ class Steps(StepCosts):
         with run.engine():
             if isinstance(written, PendingStep):
                 written = self.retry(written.wait)
-            return self._after_write(step, written, decoded, header)
+            stored = self._after_write(step, written, decoded, header)
+        self.divergences.check()  # A callback may have been lost.
+        return stored
 
 
 class _AlreadyRecorded(Exception):

@@ -69,6 +69,9 @@ class IdentifiedCall:
     def create_policy(self) -> step_retries.RetryPolicy:
         return step_retries.RetryPolicy(self.job_run, self.definition.retries, self.definition.given)
 
+    def get_callback_delay(self, error: Exception, attempt: int) -> float | None:
+        return self.create_policy().get_callback_delay(error, attempt, self.outer)
+
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""
         throttles = self.job_run.throttles

@@ -279,7 +279,14 @@ class LiveCall:
 
     def _create_spec(self) -> StepSpec:  # Storing this would create a reference cycle.
         name, definition = self._call.name, self._call.definition
-        return StepSpec(name, definition.cost, definition.atomic, self._encode, self._describe_result)
+        return StepSpec(
+            name,
+            definition.cost,
+            definition.atomic,
+            self._encode,
+            self._describe_result,
+            self._call.get_callback_delay,
+        )
 
     def _encode(self, value: Any) -> Any:
         call = self._call

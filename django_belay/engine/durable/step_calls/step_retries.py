@@ -16,7 +16,7 @@ from django_belay.contract.job import Job
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.durable_run import DurableRun
-from django_belay.engine.endings.outcomes import is_final
+from django_belay.engine.endings.outcomes import delay_after, is_final
 from django_belay.exceptions import SignalTimeout
 from django_belay.registry import JobOptions
 
@@ -24,6 +24,8 @@ from django_belay.registry import JobOptions
 expected_errors: set[type[Exception]] = {SignalTimeout}
 #: Default attempts continue in a run until the failed ones have taken this share of the time that it has left.
 MAX_FAILED_SHARE = 0.1
+#: A callback can only be retried in place. This is its longest backoff if the step has no ``wait_in_place``.
+MAX_CALLBACK_DELAY_S = 5.0
 
 
 class RetryPolicy:
@@ -65,6 +67,16 @@ class RetryPolicy:
         if isinstance(error, tuple(expected_errors)):
             return False
         return not nested_errors.select(find_related([error]).values())
+
+    def get_callback_delay(self, error: Exception, attempt: int, caller: CallSequence) -> float | None:
+        """Return the seconds until the next attempt of the step's ``on_commit()`` callback, if it gets one."""
+        options, services = self.options, self._job_run.services
+        job = replace(self._job_run.run.job, attempt=attempt, max_attempts=options.max_attempts or 1)
+        if not self.allows_retry(error, job, caller, ErrorSet()):
+            return None
+        backoff = options.backoff or services.options.backoff
+        delay = delay_after(error, backoff, job, now=services.clock.now(), zero_delays=0)
+        return min(delay.total_seconds(), options.wait_in_place or MAX_CALLBACK_DELAY_S)
 
     def may_exceed_timeout(self) -> bool:
         """Return whether a default attempt might time out in this run, although it would fit in a new one."""

@@ -258,7 +258,8 @@ def _read_outcome(step: Step) -> WaitOutcome:
         case {"payload": payload, "inserted_at": text, **rest}:
             timestamp = parse_utc_timestamp(text)
             if timestamp is not None:
-                return WaitOutcome(payload=payload, inserted_at=timestamp, scope=rest.get("scope"))
+                scope = str(rest["scope"]) if "scope" in rest else None
+                return WaitOutcome(payload=payload, inserted_at=timestamp, scope=scope)
     raise foreign_step_error(step)
 
 
