@@ -41,7 +41,7 @@ def create(name: str) -> str:
 def test_writes_and_step_commit_together(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx: ctx.step("a", create, "x", atomic=True, cost=Cost(tokens=3)))
     assert (row.state, row.spent_tokens, groups()) == ("succeeded", 3, ["x"])
-    assert [record.name for record in bench.storage.get_steps(row.id)] == ["a"]
+    assert [record.name for record in bench.storage.get_steps(row.id)] == ["$saved:a:1", "a"]
 
 
 def test_cost_is_counted_for_the_history(bench: Workbench) -> None:

@@ -11,9 +11,11 @@ from django_belay.engine.durable.step_calls.argument_watch import ArgumentWatch,
 from django_belay.records.step_history import Header, read_value
 
 
-def has_later_tries(history: History, step: str) -> bool:
-    """Return whether a step that has failed has further records. All tries of a name counted their calls together."""
-    return history.is_older_than(3) and any(history.unused(step))
+def shares_its_calls(history: History, step: str, *, is_repeat: bool) -> bool:
+    """Return whether several tries of a failed step have counted their inner calls together. No run may skip one."""
+    if not (history.is_older_than(3) and history.nested_in(step)):
+        return False
+    return is_repeat or any(history.unused(step))
 
 
 def restore_instances(

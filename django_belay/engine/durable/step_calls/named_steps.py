@@ -323,7 +323,7 @@ class NamedCall:
     def _note_failure(self, error: BaseException) -> None:
         """Keep a failure or a cancellation, which is recorded only if the job moves past it."""
         calls, path = self._calls, self._sequence.path
-        if not self._is_new or legacy.has_later_tries(calls.history, path):
+        if not self._is_new or legacy.shares_its_calls(calls.history, path, is_repeat=self._is_repeat):
             return
         if isinstance(error, Exception):
             value: dict[str, Any] = {
