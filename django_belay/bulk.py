@@ -96,15 +96,15 @@ def retry(
     jobs: JobFilter,
     *,
     budget: Budget | None = None,
-    force: bool = False,
     after_compensations: bool = False,
     limit: int | None = None,
 ) -> list[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
 
-    ``budget``, ``force`` and ``after_compensations`` apply to each job. See ``client.retry()``.
+    ``budget`` and ``after_compensations`` apply to each job. Only a filter with ``ids`` continues the jobs that their
+    exception handlers have stopped. See ``client.retry()``.
     """
-    action = Retry.with_budget(budget, force=force, after_compensations=after_compensations)
+    action = Retry.with_budget(budget, force=jobs.ids is not None, after_compensations=after_compensations)
     return list(apply(action, jobs, limit=limit))
 
 
@@ -190,9 +190,9 @@ def _note_skips(
     action: Retry | Unfreeze, pages: Iterable[list[Job]], skipped: dict[int, Skip]
 ) -> Iterator[int]:
     """Yield the IDs of a group, after adding the jobs to skip to ``skipped``."""
-    storage, force = storage_for_client().storage, isinstance(action, Retry) and action.force
+    storage = storage_for_client().storage
     for page in pages:
-        skipped |= find_skips(storage, [job for job in page if job.state in action.states], force=force)
+        skipped |= find_skips(storage, [job for job in page if job.state in action.states])
         yield from (job.id for job in page)
 
 

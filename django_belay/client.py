@@ -208,26 +208,25 @@ def retry(
     job_id: int | str,
     *,
     budget: Budget | None = None,
-    force: bool = False,
     after_compensations: bool = False,
     join: bool = False,
 ) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
-    The job is left unchanged if another job now has its unique key.
+    If its exception handler has failed or frozen the job, the failed call runs again and the handler's calls are passed
+    over. Check first that they undid nothing. The job is left unchanged if the handler started a child job or withdrew an
+    undo, or if another job now has its unique key.
 
     Args:
         job_id: The job's ID.
         budget: New limits, which include what the job has already spent. An omitted limit is unchanged. If
             the job's budget includes its children, the descendants that it stopped are retried too.
-        force: Continue a job that is not retried because its exception handler called a step. Its earlier
-            steps do not run again. If the failed work cannot run again either, ``reason`` names the fork to use.
         after_compensations: Continue a job whose ``ctx.on_abort()`` calls have finished. Pass it only if they undid
             nothing, because no finished step runs again. They run again if the job fails or is cancelled again.
         join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
     """
     return control.apply(
-        Retry.with_budget(budget, force=force, after_compensations=after_compensations), job_id, join=join
+        Retry.with_budget(budget, force=True, after_compensations=after_compensations), job_id, join=join
     )
 
 

@@ -215,9 +215,7 @@ def count_retrying() -> Counter[str]:
     return Counter(stored_jobs().retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])
 
 
-def read_skips(
-    storage: Storage, ids: Sequence[int], *, force: bool = False, root_id: int | None = None
-) -> dict[int, Skip]:
+def read_skips(storage: Storage, ids: Sequence[int], *, root_id: int | None = None) -> dict[int, Skip]:
     """Call ``find_skips()`` for jobs by ID. Only those with a parent or a handler's step are loaded."""
     jobs = stored_jobs().order_by().alias(step=LastError("errors", part=HANDLER_STEP))
     suspects = jobs.filter(Q(parent_id__isnull=False) | ~Q(step="")).values_list("pk", flat=True)
@@ -226,7 +224,7 @@ def read_skips(
         if found := list(suspects.filter(pk__in=ids[start : start + bulk.BATCH])):
             resumable = JobFilter(ids=found, states=("failed", "cancelled", "paused", "ready"))
             rows = storage.list_jobs(resumable, limit=len(found))
-            skips |= find_skips(storage, rows, force=force, root_id=root_id)
+            skips |= find_skips(storage, rows, root_id=root_id)
     return skips
 
 

@@ -195,13 +195,12 @@ class JobHandle(Generic[R_co]):
         self,
         *,
         budget: Budget | None = None,
-        force: bool = False,
         after_compensations: bool = False,
         join: bool = False,
     ) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
         return self._control(
-            Retry.with_budget(budget, force=force, after_compensations=after_compensations), join
+            Retry.with_budget(budget, force=True, after_compensations=after_compensations), join
         )
 
     def fork(

@@ -105,8 +105,8 @@ class Subject(NamedTuple):
 class Retry(Transition):
     """Run a job again, clearing its cancel flag and allowing one more attempt.
 
-    A job is skipped if another job now has its unique key, or if it has begun to undo its work. Without ``force``,
-    so is a job whose exception handler made durable calls. See ``records.handled_error``. For
+    A job is skipped if another job now has its unique key, or if it has begun to undo its work. So is a job that
+    its exception handler has stopped, unless it was given by its ID, which sets ``force``. See ``records.handled_error``. For
     ``after_compensations``, see ``records.resumption``.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are

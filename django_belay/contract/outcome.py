@@ -21,11 +21,13 @@ DIFFERENCE: Final = "difference"
 #: The keys that are true in the entry of a job that an accident froze, and of a child job that failed by a decision.
 ACCIDENT: Final = "accident"
 DECISION: Final = "decision"
-#: The key that is true if later calls may have acted on an accident, so that an unfreeze won't run its work again.
-NEEDS_REVIEW: Final = "needs_review"
-#: The key that names a step which the job, or a child job, called while handling its error. That step may have undone
-#: work, so a retry or unfreeze of a group skips the job.
+#: The key that names the calls of a handler that has stopped the job or a child job. They may have undone work, so a
+#: retry or unfreeze of a group skips the job and its descendants.
 HANDLER_STEP: Final = "handler_step"
+#: The key that is true if even a retry by the job's ID can't run the failed call again.
+NO_RERUN: Final = "no_rerun"
+#: Like ``HANDLER_STEP``, for a handler that every run returns to. A group skips only the job's descendants.
+FALLBACK_STEP: Final = "fallback_step"
 
 
 @dataclass(slots=True, frozen=True)

@@ -15,7 +15,7 @@ class Suggestion(NamedTuple):
         name: That of an admin action, or ``open_job``, ``open_children``, ``open_workflow`` or ``review_approval``.
         condition: When to follow it, for the comment above its command. The advice's sentences say the same.
         point: The step that a fork starts from.
-        force: Whether the retry or fork needs ``force``.
+        force: Whether the fork needs ``force``.
         with_children: Whether the retry includes the job's failed children.
     """
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from django_belay.contract.outcome import DIFFERENCE, HANDLER_STEP, NEEDS_REVIEW
+from django_belay.contract.outcome import DIFFERENCE, FALLBACK_STEP, HANDLER_STEP
 from django_belay.problems.code_versions import find_other_version
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up, is_frozen_by_accident
 from django_belay.records import acceptance
+from django_belay.records.unfreezing import is_rerun_refused
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error
@@ -23,18 +24,28 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
     )
     difference = str(get_last_error(job).get(DIFFERENCE, ""))
     sentences = [style.text(difference), describe_held_up(held_up)]
-    if get_last_error(job).get(NEEDS_REVIEW):
+    if is_rerun_refused(job.errors):
         suggestions = [Suggestion("open_children", job)] if facts.failed_descendants else []
         text = _(
-            "Unfreezing alone won’t finish it. Check what its calls did. "
+            "Its failed call can’t run again, because a later call may have undone its work. Check what its calls did. "
             "To continue, change the code to handle the failure, and then unfreeze the job."
         )
         sentences.append(text)
+    elif names := get_last_error(job).get(HANDLER_STEP):
+        suggestions = [Suggestion("rerun", job, condition=f"If {names} undid nothing")]
+        sentences.append(
+            _("Fix the cause. If its exception handler undid nothing, run its failed call again.")
+        )
     elif is_frozen_by_accident(job):
         suggestions = [Suggestion("unfreeze", job, condition="Once you have fixed the cause")]
         sentences.append(_("Fix the cause, and then unfreeze the job. It resumes with new attempts."))
         if facts.failed_descendants:
             sentences.append(_("It then retries the failed child jobs that it waits for."))
+        if get_last_error(job).get(FALLBACK_STEP):
+            text = _(
+                "It resumes in its exception handler. To run the call that failed again, fork it from there."
+            )
+            sentences.append(text)
         sentences.append(describe_give_up_on(difference))
     elif other_id := find_other_version(facts.jobs, job):
         suggestions = [Suggestion("unfreeze", job, condition="Once the code follows both histories")]
@@ -49,7 +60,7 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
         sentences.append(_("If the difference is harmless, you can accept this job’s divergence instead."))
     if facts.compensations:
         sentences.append(_("Cancelling it runs its compensations."))
-        if get_last_error(job).get(HANDLER_STEP):
+        if get_last_error(job).keys() & {HANDLER_STEP, FALLBACK_STEP}:
             text = _(
                 "If the handler has already done the work of one, such as a refund, cancelling or failing the job "
                 "repeats that work. First change that compensation so that it skips work that is done."

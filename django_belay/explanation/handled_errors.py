@@ -36,10 +36,12 @@ def explain(handled: HandledError, style: Style) -> str:
     else:
         cause = _("It is not retried, because its exception handler made a durable call.")
     if handled.can_force:
-        advice = _("If the results of its earlier steps still hold, force a retry. Otherwise fork it.")
+        advice = _(
+            "If the results of its earlier steps still hold, run its failed call again. Otherwise fork it."
+        )
     elif handled.fork_point:
         text = _(
-            "A forced retry cannot run the failed work again. Fork it from {name}, or from an earlier step whose "
+            "A retry cannot run the failed work again. Fork it from {name}, or from an earlier step whose "
             "result no longer holds."
         )
         advice = style.format(text, name=style.name(handled.fork_point))

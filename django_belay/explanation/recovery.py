@@ -257,7 +257,7 @@ class Recovery:
         handled, names = self._read_other_calls()
         is_stuck = not handled.can_force if handled else bool(causes.find_caught_failure(self.facts))
         if not (is_stuck or causes.find_lost_spawn(self.facts)):
-            onward = self._retry("retry_compensated", force=bool(handled))
+            onward = self._retry("retry_compensated")
         else:
             onward = self._fork_before_failures(handled)._replace(force=True)
         text = _(
@@ -329,9 +329,7 @@ class Recovery:
         handled = self.facts.handled
         if handled is None:
             return None
-        onward = (
-            self._retry("retry_force", force=True) if handled.can_force else self._fork(handled.fork_point)
-        )
+        onward = self._retry("rerun") if handled.can_force else self._fork(handled.fork_point)
         sentences = (
             handled_errors.explain(handled, self.style),
             handled_errors.describe_retry_hint(self.style),
@@ -437,9 +435,9 @@ class Recovery:
         text = _("Its child jobs must finish before it can be forked.")
         return Advice([Suggestion("open_children", self.job)], [*advice.sentences, text])
 
-    def _retry(self, name: str = "retry", *, force: bool = False) -> Suggestion:
+    def _retry(self, name: str = "retry") -> Suggestion:
         with_children = causes.needs_children(self.facts) and bool(self.facts.failed_descendants)
-        return Suggestion(name, self.job, force=force, with_children=with_children)
+        return Suggestion(name, self.job, with_children=with_children)
 
     def _fork(self, point: str | None = None, *, force: bool = False) -> Suggestion:
         """Return a fork from a point or, if the history has no such point, from the beginning."""

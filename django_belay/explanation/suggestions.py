@@ -14,6 +14,7 @@ from django_belay.records.cleanup import COMPENSATING, REPLACED, UNDONE
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.shared_budget import shares_budget
+from django_belay.records.unfreezing import is_frozen_by_handler, is_rerun_refused
 
 from .advice import Advice, Suggestion
 from .facts import RESUME, JobFacts, is_over_budget
@@ -60,7 +61,9 @@ def has_effect(facts: JobFacts, action: str) -> bool:
     match action:
         case "retry":
             return facts.can_retry(Retry())
-        case "retry_force":
+        case "rerun" if job.state == "paused":
+            return is_frozen_by_handler(job) and not is_rerun_refused(job.errors)
+        case "rerun":
             return UNDONE in facts.markers and facts.can_retry(Retry(force=True))
         case "retry_compensated":
             return COMPENSATING in facts.markers and facts.can_retry(RESUME)

@@ -204,13 +204,12 @@ class Tools:
         counts = Counter(member["state"] for member in members)
         return output.dump({"counts": counts, "members": members[:MAX_ROWS]})
 
-    def retry_jobs(
-        self, job_ids: JobIds, force: bool = False, after_compensations: bool = False, children: bool = False
-    ) -> str:
+    def retry_jobs(self, job_ids: JobIds, after_compensations: bool = False, children: bool = False) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept.
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
-        force continues a job whose exception handler called a step. That step could be a refund, so ask the user first.
+        If an exception handler that called a step has failed or frozen a job, retrying that job alone runs its failed
+        call again. The step could be a refund, so ask the user first.
         after_compensations continues a job whose on_abort() calls have run. Ask the user whether they undid nothing.
         children first retries each job's failed and cancelled child jobs.
         If get_job says to check with a service first, ask the user before you retry that job.
@@ -218,10 +217,10 @@ class Tools:
         the reason, and retry such a job alone only if they agree.
         """
         at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
-        action = Retry(force=force, after_compensations=after_compensations)
         group = job_ids if len(set(job_ids)) > 1 else []
+        action = Retry(force=not group, after_compensations=after_compensations)
         storage = storage_for_client().storage
-        skips = failures.read_skips(storage, group, force=force)
+        skips = failures.read_skips(storage, group)
         skips = narrow_skips(storage, action, set(group), skips)
         allowed = [pk for pk in dict.fromkeys(job_ids) if pk not in skips]
         if children:
@@ -232,7 +231,7 @@ class Tools:
         results = [*(skip.result for skip in skips.values()), *results]
         results = list(map(failures.report_cancelled_again, results))
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
-        message = "Retried with force through MCP." if force else "Retried through MCP."
+        message = "Retried through MCP."
         if after_compensations:
             message += " Continued after its compensations."
         return self._report(

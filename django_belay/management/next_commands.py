@@ -94,7 +94,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
                 format_command(job.kind),
             )
             yield "Resume only this job.", f"belay_jobs unfreeze {job.pk}"
-        case "retry" | "retry_force" | "retry_budget" | "retry_compensated":
+        case "retry" | "rerun" | "retry_budget" | "retry_compensated":
             yield from _list_retry(suggestion)
         case _:
             purpose, arguments = _COMMANDS[name]
@@ -118,8 +118,8 @@ def _list_retry(suggestion: Suggestion) -> Iterator[tuple[str, str]]:
     purpose, words = "Run it again.", [f"belay_jobs retry {job.pk}"]
     if suggestion.name == "retry_compensated":
         words.append("--after-compensations")
-    if suggestion.force:
-        words.append("--force")
+    if suggestion.name == "rerun":
+        purpose = "Run its failed call again."
     if suggestion.with_children:
         purpose = "Run it again, with its failed and cancelled child jobs."
         words.append("--children")

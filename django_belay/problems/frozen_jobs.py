@@ -15,13 +15,14 @@ from django.utils.translation import ngettext
 from django_belay._api.formatting import format_number
 from django_belay._api.timezones import to_utc
 from django_belay._platform import processes
-from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, HANDLER_STEP, MISMATCH_SCOPE, NEEDS_REVIEW
+from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, HANDLER_STEP, MISMATCH_SCOPE, NO_RERUN
 from django_belay.failures import stored_jobs
 from django_belay.models import Step
 from django_belay.problems.base import Link, Problem, format_name
 from django_belay.problems.code_versions import find_other_version
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up
 from django_belay.queries.last_error import LastError
+from django_belay.records.legacy import NEEDS_REVIEW
 from django_belay.records.reserved import GAP
 from django_belay.records.unfreezing import CHILD_ACCIDENT
 from django_belay.utils.printable import printable
@@ -43,7 +44,7 @@ class MismatchGroup:
     #: How many of them a restore of the journal may have left with an incomplete step history.
     restored: int = 0
     is_accident: bool = False
-    needs_review: bool = False
+    is_rerun_refused: bool = False
     #: Whether their errors name a handler's step. The name may contain data, so a problem doesn't have it.
     has_handler_step: bool = False
     last_frozen: datetime | None = None
@@ -64,7 +65,7 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
     if not rows:
         return []
     examples = jobs.filter(pk__in=[row[3] for row in rows])
-    keys = DIFFERENCE, ACCIDENT, NEEDS_REVIEW, HANDLER_STEP
+    keys = DIFFERENCE, ACCIDENT, NO_RERUN, NEEDS_REVIEW, HANDLER_STEP
     parts = {part: LastError("errors", part=part) for part in keys}
     causes = defaultdict(dict, {entry["pk"]: entry for entry in examples.values("pk", **parts)})
     held_up = count_held_up(jobs, frozen)
@@ -81,7 +82,7 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
             held_up=held_up.get((kind, scope), HeldUp()),
             restored=restored_count,
             is_accident=bool(causes[job_id].get(ACCIDENT)),
-            needs_review=bool(causes[job_id].get(NEEDS_REVIEW)),
+            is_rerun_refused=any(map(causes[job_id].get, (NO_RERUN, NEEDS_REVIEW))),
             has_handler_step=bool(causes[job_id].get(HANDLER_STEP)),
             last_frozen=to_utc(last_frozen),
             other_version=other_versions.get(job_id),
@@ -107,7 +108,7 @@ def describe_group(group: MismatchGroup) -> Problem:
             "%(count)s %(kind)s jobs are frozen instead of failed, because they have work to undo.",
             group.count,
         )
-        if group.needs_review:
+        if group.is_rerun_refused:
             advice = open_each
         elif group.has_handler_step:
             text = _(

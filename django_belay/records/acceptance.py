@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from django_belay.contract.outcome import DIFFERENCE, hash_difference
+from django_belay.records.legacy import has_needed_review
 from django_belay.records.reserved import ACCEPTED
-from django_belay.records.unfreezing import has_mismatch, has_needed_review
+from django_belay.records.unfreezing import has_mismatch
 
 #: A job would repeat a finished call after a difference that starts with the first text or ends with the second.
 #: Frozen jobs have these texts in their errors, so never reword them.

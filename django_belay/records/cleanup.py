@@ -30,7 +30,7 @@ REACHED: Final = CLEANUP + "reached:"
 INTERRUPTED: Final = CLEANUP + "interrupted"
 #: The step that shows that the job failed after its own handler had called steps. See ``handled_error``.
 UNDONE: Final = CLEANUP + "undone"
-#: The prefix of a ``FORCED`` marker that a frozen job holds back until it is unfrozen. Only a cleanup job reads it.
+#: The prefix of a ``FORCED`` marker that a frozen job holds back until it is retried. A cleanup job applies it too.
 HELD: Final = CLEANUP + "held:"
 #: The step that precedes the first compensation. Its value is the cancellation's number.
 COMPENSATING: Final = CLEANUP + "compensating"
@@ -38,7 +38,7 @@ COMPENSATING: Final = CLEANUP + "compensating"
 REPLACED: Final = CLEANUP + "replaced"
 #: A job that has one of these steps cannot be retried, because its history no longer describes its work.
 CLEANED_UP: Final = (STARTED, COMPENSATING, REPLACED)
-#: The steps that prevent a retry without ``force``.
+#: The steps that prevent a retry in a group.
 NOT_RESUMABLE: Final = (*CLEANED_UP, UNDONE)
 #: The end of the unique key of a cleanup job that runs compensations instead of replaying the job.
 _ABORT: Final = ":abort"

@@ -1,24 +1,24 @@
-"""The record of a job that is not retried, because it made durable calls while handling its error.
+"""The record of a job that has stopped, because it made durable calls after an error. See ``engine.durable.failures``.
 
-It is the value of the ``UNDONE`` step. A forced retry renames that step to ``FORCED``, and later runs read it there.
-A job that an accident freezes writes ``FORCED`` itself. See ``engine.durable.failures``.
+It is the value of the ``UNDONE`` step of a failed job, and of a ``HELD`` step of a frozen one. A retry by the job's ID
+renames the first to ``FORCED`` and copies the second there. Later runs read it there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from typing import Final
 
-from django_belay.contract.job import Job, Step
-from django_belay.records import legacy
-from django_belay.records.cleanup import CLEANED_UP, UNDONE
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.records import legacy, unfreezing
+from django_belay.records.cleanup import CLEANED_UP, HELD, UNDONE
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import FORCED, UNFROZEN
 from django_belay.records.step_history import read_value
 
 _MAX_LISTED: Final = 5
-#: The key of a ``FORCED`` marker that no run may pass before an unfreeze. It has the job's ID, which a fork's is not.
+#: The key of a marker that no run may pass before an unfreeze. It has the job's ID, which a fork's is not.
 FREEZES: Final = "freezes"
 RETRY_HINT: Final = (
     "To keep automatic retries in future jobs, mark a row as failed in an on_failure job, undo work with "
@@ -34,10 +34,10 @@ class HandledError:
     Attributes:
         calls: The names of the handler's steps and spawns, in order.
         is_complete: Whether ``calls`` lists them all. For a record of an earlier release, it has only the last one.
-        can_force: Whether a forced retry would run the failed work again.
+        can_force: Whether a retry by the job's ID may run the failed call again.
         fork_point: Otherwise, the call to fork from, if one is known.
-        reopened: After an accident, the records of the failures that no longer count once the job resumes. It is
-            ``None`` after a decision, and for a job that no accident can freeze.
+        reopened: The records that no longer count after that retry. Earlier releases left it out after a decision.
+        is_decision: Whether the job has stopped by one.
     """
 
     calls: Sequence[str] = ()
@@ -45,6 +45,7 @@ class HandledError:
     can_force: bool = True
     fork_point: str | None = None
     reopened: Sequence[str] | None = None
+    is_decision: bool = False
 
     @classmethod
     def read(cls, marker: Step, earlier: Sequence[Step], job: Job | None = None) -> HandledError:
@@ -56,7 +57,7 @@ class HandledError:
 
     @property
     def is_accident(self) -> bool:
-        return self.reopened is not None
+        return self.reopened is not None and not self.is_decision
 
     @property
     def action(self) -> str:
@@ -69,21 +70,16 @@ class HandledError:
 
     def advise(self, job_id: int, steps: Collection[Step] = ()) -> str:
         """Describe how to finish the job, which has these steps."""
-        if self.is_accident:
-            return (
-                "That is no decision to give up. To run the failed work again, unfreeze the job or its parent. If "
-                f'neither is frozen, use "belay_jobs retry {job_id} --force".'
-            )
         if self.can_force:
             otherwise = advise_fork(
                 job_id, steps, "Otherwise fork it from the first step that must run again."
             )
             return (
-                "If the results of its earlier steps still hold, continue it with retry(force=True) or "
-                f'"belay_jobs retry {job_id} --force". {otherwise}'
+                "If the results of its earlier steps still hold, retry it by its ID, as with "
+                f'"belay_jobs retry {job_id}". That runs the failed call again. {otherwise}'
             )
         advice = advise_fork(job_id, steps, self._describe_fork(job_id))
-        return f"A retry cannot run the failed work again, even with force. {advice}"
+        return f"A retry cannot run the failed work again. {advice}"
 
     def _describe_fork(self, job_id: int) -> str:
         if self.fork_point is None:
@@ -96,7 +92,7 @@ class HandledError:
 
 def is_accident(marker: Step | None) -> bool:
     """Return whether an ``UNDONE`` or ``FORCED`` marker describes an accident."""
-    return marker is not None and list_reopened(marker) is not None
+    return marker is not None and HandledError.read(marker, ()).is_accident
 
 
 def list_reopened(marker: Step) -> list[str] | None:
@@ -106,9 +102,24 @@ def list_reopened(marker: Step) -> list[str] | None:
 
 def find_due_freeze(job_id: int, steps: Iterable[Step]) -> Step | None:
     """Return the marker that a job wrote as it was to be frozen after a handler's step, until it is unfrozen."""
-    markers = [step for step in steps if step.name.startswith((FORCED, UNFROZEN))]
+    markers = [step for step in steps if step.name.startswith((FORCED, HELD, UNFROZEN))]
     value = read_value(markers[-1]) if markers else None
     return markers[-1] if isinstance(value, dict) and value.get(FREEZES) == job_id else None
+
+
+def find_held(job: Job, steps: Iterable[Step]) -> HandledError | None:
+    """Return the record of the error that has frozen a job, unless the job has run since."""
+    # A descendant that is unfrozen writes this record while the job is still frozen.
+    unused = unfreezing.name_record(job)
+    markers = [
+        step for step in steps if step.name.startswith((FORCED, HELD, UNFROZEN)) and step.name != unused
+    ]
+    return HandledError.read(markers[-1], ()) if markers and markers[-1].name.startswith(HELD) else None
+
+
+def build_rerun(job: Job, steps: Iterable[Step]) -> dict[str, JSON]:
+    """Return the ``FORCED`` marker for a frozen job. It lists nothing if the handler was that of a child job."""
+    return asdict(find_held(job, steps) or HandledError(reopened=()))
 
 
 def find_handled_error(job: Job, steps: Sequence[Step]) -> HandledError | None:

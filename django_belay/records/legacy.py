@@ -10,10 +10,31 @@ from django_belay.contract.names import is_reserved
 from django_belay.records.reserved import CHILD_FAILURES, FAILED, SPAWN
 from django_belay.records.step_history import read_header, read_value
 
+NEEDS_REVIEW: Final = "needs_review"
+
 _CHILD_ERRORS: Final = [
     f"django_belay.exceptions.{name}"
     for name in ("ChildrenFailed", "JobFailed", "JobCancelled", "BudgetExceeded")
 ]
+
+
+def needs_review(errors: JSON) -> bool:
+    """Return whether 1.5 stopped a job without a marker, because later calls may have acted on its last error."""
+    return isinstance(errors, list) and any(map(_is_under_review, errors[-1:]))
+
+
+def has_needed_review(job: Job) -> bool:
+    return isinstance(job.errors, list) and any(map(_is_under_review, job.errors))
+
+
+def _is_under_review(entry: JSON) -> bool:
+    return isinstance(entry, dict) and entry.get(NEEDS_REVIEW) is True
+
+
+def may_force_child(marker: Step | None) -> bool:
+    """Return whether 1.5 has left it to a child job's parent to run its failed call again."""
+    value = read_value(marker) if marker else None
+    return isinstance(value, dict) and value.get("reopened") is not None
 
 
 def describe_handled_error(earlier: Sequence[Step], job: Job | None) -> dict[str, JSON]:

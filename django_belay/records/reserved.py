@@ -107,7 +107,7 @@ RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that
 REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
-FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced retry passes over.", _HIDDEN)
+FORCED = _step("$forced:<n>", "The failures and calls that a retry by ID passes over.", _HIDDEN)
 AGAIN = _step("$again:<n>:<record>", "A failure of a call that ran again after an accident.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
@@ -136,6 +136,9 @@ RULES = _step(
     "The order of keys, the script prefix and the schedule that the job sees.",
     _HIDDEN,
     _NOT_FORKED,
+)
+HANDLER = _step(
+    "$sharing:handler:<call>", "A call in the handler of an error that has no record.", _HIDDEN, _NOT_FORKED
 )
 UNFROZEN = _step(
     "$sharing:unfrozen:<n>", "The job or an ancestor was unfrozen after an accident.", _HIDDEN, _NOT_FORKED

@@ -3,16 +3,17 @@
 A retry keeps the job's finished steps, so it is wrong if something may have undone their work. These markers show that:
 
 - ``STARTED`` and ``REPLACED``: its cleanup has run, or a fork has taken over. No retry is possible.
-- ``UNDONE``: its exception handler made durable calls. ``force`` passes over it, if the failed work would run again.
+- ``UNDONE``: its exception handler made durable calls. A retry by ID, which has ``force``, passes over it.
 - ``COMPENSATING``: its compensations have started. ``after_compensations`` passes over it, once they have finished.
 
-With either option, a person says that nothing was undone. The retry renames the marker and leaves the declarations,
+Either way, a person says that nothing was undone. The retry renames the marker and leaves the declarations,
 so the compensations run again if the job is aborted again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
 from typing import Final
 
 from django_belay.contract.actions import Retry
@@ -20,11 +21,12 @@ from django_belay.contract.job import Job, Step
 from django_belay.records.cleanup import COMPENSATING, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import find_undone_step, list_compensations
 from django_belay.records.final_work import list_withdrawn
-from django_belay.records.handled_error import RETRY_HINT, find_handled_error
+from django_belay.records.handled_error import RETRY_HINT, HandledError, find_handled_error, find_held
 from django_belay.records.reserved import CLEANUP, FORCED
 from django_belay.records.retry_reasons import HANDLER_REASON, describe_undone
 from django_belay.records.shared_compensations import SHARED
 from django_belay.records.step_history import read_value
+from django_belay.records.unfreezing import is_rerun_refused
 
 #: The prefix of a ``COMPENSATING`` step that the job has continued after.
 RESUMED: Final = CLEANUP + "resumed:"
@@ -66,6 +68,17 @@ def find_handler_refusal(action: Retry, job: Job, steps: Sequence[Step]) -> str 
     if handled is None or (action.force and handled.can_force):
         return None
     return f"{HANDLER_REASON} {handled.action}. {handled.advise(job.id, steps)} {RETRY_HINT}"
+
+
+def find_frozen_refusal(job: Job, steps: Sequence[Step]) -> str | None:
+    """Return why a retry can't run the failed call of a job that a handler has frozen."""
+    if not is_rerun_refused(job.errors):
+        return None
+    handled = find_held(job, steps) or HandledError()
+    advice = replace(handled, can_force=False).advise(job.id, steps)
+    return (
+        f"{HANDLER_REASON}, or a child job's, may have undone its work. {advice} To undo the rest, cancel it."
+    )
 
 
 def get_renames(action: Retry) -> dict[str, str]:

@@ -8,15 +8,23 @@ ancestors, because the same outage may have failed their other children.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import takewhile
 from typing import Final
 
 from django_belay.contract.error_entry import ADDED_ATTEMPTS
 from django_belay.contract.job import JSON, Job
-from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, HANDLER_STEP, NEEDS_REVIEW
+from django_belay.contract.outcome import (
+    ACCIDENT,
+    DIFFERENCE,
+    FALLBACK_STEP,
+    HANDLER_STEP,
+    MISMATCH_SCOPE,
+    NO_RERUN,
+)
+from django_belay.records import legacy
 from django_belay.records.cleanup import Cancellation
-from django_belay.records.reserved import UNFROZEN
+from django_belay.records.reserved import FORCED, UNFROZEN
 
 #: The start of the ``DIFFERENCE`` of a job that a child job's accident has frozen.
 CHILD_ACCIDENT: Final = "A child job failed with"
@@ -46,16 +54,42 @@ def get_handler_step(errors: JSON) -> str | None:
     return None
 
 
-def has_resumed_after_handler(job: Job, record: str) -> bool:
-    """Return whether the error after which a job resumed named a handler's step, so that a person has seen it."""
-    errors = job.errors if isinstance(job.errors, list) else []
-    return get_handler_step(errors[: max(len(errors) - count_failures(job, record), 0)]) is not None
+def get_fallback_step(errors: JSON) -> str | None:
+    """Like ``get_handler_step()``, for a handler that every run returns to."""
+    match errors:
+        case [*_, dict(entry)] if isinstance(entry.get(FALLBACK_STEP), str):
+            return str(entry[FALLBACK_STEP])
+    return None
 
 
-def has_needed_review(job: Job) -> bool:
-    """Return whether later calls may have acted on any of a job's accidents."""
-    errors = job.errors if isinstance(job.errors, list) else []
-    return any(isinstance(entry, dict) and entry.get(NEEDS_REVIEW) is True for entry in errors)
+def has_lost_lease(job: Job) -> bool:
+    match job.errors:
+        case [*_, {"error": "lease_expired"} as entry]:
+            return ACCIDENT not in entry
+    return False
+
+
+def is_frozen_by_handler(job: Job) -> bool:
+    is_frozen = job.state == "paused" and (job.await_scope or "").startswith(MISMATCH_SCOPE)
+    return is_frozen and has_accident(job) and get_handler_step(job.errors) is not None
+
+
+def is_rerun_refused(errors: JSON) -> bool:
+    """Return whether the last of a job's errors says that its failed call, or a child job's, can't run again."""
+    match errors:
+        case [*_, dict(entry)]:
+            return entry.get(NO_RERUN) is True or legacy.needs_review(errors)
+    return False
+
+
+def name_rerun(job: Job) -> str:
+    """Return the name of the marker with which a retry by ID continues a frozen job."""
+    return f"{FORCED}rerun:{_count_errors(job)}"
+
+
+def is_rerun(job: Job, names: Container[str]) -> bool:
+    """Return whether a running job was retried by its ID after an error that named a handler's step."""
+    return get_handler_step(job.errors) is not None and (not has_accident(job) or name_rerun(job) in names)
 
 
 def name_record(job: Job) -> str:

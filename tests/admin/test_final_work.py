@@ -48,5 +48,5 @@ def test_chosen_fork_is_allowed_with_a_warning(admin_client):
 
 
 def test_forced_retry_names_the_final_call(admin_client):
-    page = act(admin_client, "retry_force", ids=start(final.after_handler))
+    page = act(admin_client, "rerun", ids=start(final.after_handler))
     assert "whose undo was withdrawn" in page.context["impact"]

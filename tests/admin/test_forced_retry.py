@@ -5,10 +5,10 @@ from django.urls import reverse
 from django_belay import step
 from django_belay.contract.outcome import Failed
 from tests.admin.helpers import act, confirm, insert, page_text, run_action
-from tests.integration.api import forced_retry_helpers, programs
+from tests.integration.api import accidents, forced_retry_helpers, programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.forced_retry_helpers import deliver
-from tests.integration.api.programs import fail_once, finish
+from tests.integration.api.programs import fail_once, finish, start
 from tests.integration.manual_worker import run
 
 clock, fail = programs.clock, forced_retry_helpers.fail
@@ -18,23 +18,37 @@ def read_page(client, job_id):
     return page_text(client.get(reverse("admin:belay_job_change", args=[job_id])))
 
 
-def test_retry_can_be_forced(admin_client, fail):
+def test_failed_call_runs_again_from_the_jobs_page(admin_client, fail):
     handle = fail(lambda: deliver())
     text = read_page(admin_client, handle.id)
-    assert ("handler called do#2" in text, "Force retry" in text, "undone" in text) == (True, True, False)
+    assert ("handler called do#2" in text, "Run the failed call again" in text, "undone" in text) == (
+        True,
+        True,
+        False,
+    )
     assert "exception handler called a step" in run_action(admin_client, "retry", handle.id)[-1]
-    page = act(admin_client, "retry_force", ids=[handle.id])
+    page = act(admin_client, "rerun", ids=[handle.id])
     assert "handler called do#2" in page_text(page)
-    assert confirm(admin_client, "retry_force", page)[-1] == "1 job was retried."
+    assert confirm(admin_client, "rerun", page)[-1] == "1 job was retried."
     assert finish(handle) == "succeeded"
     assert "handler called do#2" not in read_page(admin_client, handle.id)
 
 
-def test_recorded_failure_offers_a_fork(admin_client, fail):
-    handle = fail(lambda: deliver(step(fail_once, max_attempts=1)))
+def test_frozen_job_offers_the_same_action(admin_client):
+    handle = accidents.run(lambda: (accidents.charge(), deliver()))
+    assert "Run the failed call again" in read_page(admin_client, handle.id)
+    page = act(admin_client, "rerun", ids=[handle.id])
+    assert confirm(admin_client, "rerun", page)[-1] == "1 job was retried."
+    assert finish(handle) == "succeeded"
+
+
+def test_handler_with_a_child_job_offers_a_fork(admin_client):
+    handle = start(
+        lambda ctx: deliver(step(fail_once, max_attempts=1), lambda: ctx.call(programs.later, "x"))
+    )
     text = read_page(admin_client, handle.id)
-    assert ("Fork it from fail_once#2" in text, "Force retry" in text) == (True, False)
-    assert "skipped" in run_action(admin_client, "retry_force", handle.id)[-1]
+    assert ("Fork it from fail_once#2" in text, "Run the failed call again" in text) == (True, False)
+    assert "skipped" in run_action(admin_client, "rerun", handle.id)[-1]
     assert act(admin_client, "fork", ids=[handle.id]).context["form"].initial["step"] == "fail_once#2"
     handle.erase_payload()
     assert "was erased" in read_page(admin_client, handle.id)

@@ -22,7 +22,7 @@ from django_belay.records.cleanup import COMPENSATING
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.group_skips import find_skips
 from django_belay.testing import drain
-from tests.admin.helpers import act, confirm, page_text, run_action
+from tests.admin.helpers import act, confirm, page_text
 from tests.behaviour.operations import ack_job, add_running, claim
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import belay_jobs, charge, down, ship
@@ -172,7 +172,7 @@ def test_one_ticked_row_is_a_selection_and_one_job_through_mcp_is_not(admin_clie
     assert json.loads(through_mcp([orphan]))["jobs"][0]["done"]
 
 
-def test_person_accepts_handler_steps_one_by_one_in_the_admin(admin_client):
+def test_admin_names_the_handler_steps_that_it_skips(admin_client):
     refunded = start_order(is_undone=True)
     ids = [stop("unfreeze", **{HANDLER_STEP: name}) for name in ("set <status>", "set <status>", "give_back")]
     orphan = stop("unfreeze", parent_id=refunded, **{HANDLER_STEP: "set <status>"})
@@ -181,9 +181,8 @@ def test_person_accepts_handler_steps_one_by_one_in_the_admin(admin_client):
     text = " ".join(html.unescape(page_text(page)).split())
     assert "2 jobs may have been undone, because an exception handler called step set <status>" in text
     assert f"are due or have started: {orphan}" in text
-    accepted = page.context["form"].fields["accepted_steps"].choices[0][0]
-    confirm(admin_client, "unfreeze", page, accepted_steps=[accepted])
-    assert states(*ids, orphan) == ["ready", "ready", "paused", "paused"]
+    confirm(admin_client, "unfreeze", page)
+    assert set(states(*ids, orphan)) == {"paused"}
 
 
 def test_command_previews_the_skips_and_gives_the_ids_for_each_step():
@@ -191,20 +190,7 @@ def test_command_previews_the_skips_and_gives_the_ids_for_each_step():
     stop("unfreeze")
     output = belay_jobs("unfreeze", "--auto-frozen", "--dry-run")
     assert "1 would be done, 2 skipped" in output
-    assert f"use: belay_jobs unfreeze {second} {first}\n" in output
-
-
-@pytest.mark.parametrize("way", ["bulk", "command", "admin"])
-def test_force_accepts_handler_steps_but_not_undone_ancestors(admin_client, way):
-    ids = [stop("retry", parent_id=start_order(is_undone=True)), stop("retry", **{HANDLER_STEP: "give_back"})]
-    if way == "bulk":
-        results = list(bulk.retry(bulk.where(kind=KIND), force=True))
-        assert [(one.job_id, one.code) for one in results] == [(ids[1], None), (ids[0], "undone")]
-    elif way == "command":
-        belay_jobs("retry", "--search", KIND, "--force")
-    else:
-        run_action(admin_client, "retry_force", *ids)
-    assert states(*ids) == ["failed", "ready"]
+    assert f"use: belay_jobs retry {second} {first}\n" in output
 
 
 def test_handler_step_does_not_count_once_the_job_has_been_resumed():

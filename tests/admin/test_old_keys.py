@@ -25,7 +25,7 @@ def test_page_and_confirmations_warn_after_a_day(admin_client, clock, failed):
     def list_warnings():
         pages = [
             act(admin_client, "retry", ids=failed[0].id),
-            act(admin_client, "retry_force", ids=failed[0].id),
+            act(admin_client, "rerun", ids=failed[0].id),
             act(admin_client, "retry", query="state=failed"),
             act(admin_client, "dismiss", ids=failed[0].id),
         ]

@@ -196,7 +196,7 @@ INTERVENE = """
     for name in ("both", "left", "kept"):
         client.find(f"bank {name}").fork("label")
     client.find("bank left").cancel()
-    assert client.find("bank early").retry(force=True).done
+    assert client.find("bank early").retry().done
     for name in ("early", "blocked"):
         client.find(f"hotel {name}").fork("reserve#3", replace=True)
     assert client.find("hotel rescheduled").reschedule(timedelta(hours=1)).done
@@ -220,7 +220,7 @@ ENQUEUE_INTERRUPTED = """
 INTERVENE_WITHOUT_WORKER = """
     schedules.delete("oven")
     client.find("Rome").cancel()  # No worker is left to enqueue its cleanup job.
-    assert client.find("bank late").retry(force=True).done
+    assert client.find("bank late").retry().done
     client.find("hotel late").fork("reserve#3", replace=True)
     assert client.list_jobs(kind="hotel.resumed")[0].retry(after_compensations=True).done
 """

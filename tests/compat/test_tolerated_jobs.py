@@ -87,7 +87,7 @@ def test_operator_finishes_jobs_without_repeating_a_call(project, get_source):
     }
     assert project.notes() == [*started, "finally unlock"]
 
-    project.manage("belay_jobs", "retry", ids[0], "--force")
+    project.manage("belay_jobs", "retry", ids[0])
     for job_id in ids[1:]:
         project.manage("belay_jobs", "accept_divergence", job_id, "--no-input")
     project.work()

@@ -1,4 +1,4 @@
-"""A forced retry that goes through the journal's outbox."""
+"""A retry that passes over a handler, and goes through the journal's outbox."""
 
 from tests.projects import outbox_helpers
 
@@ -15,9 +15,8 @@ def test_forced_retry_in_a_transaction(site):
         (handle := say.enqueue("done")).cancel()
         storage_for_client().storage.put_step(handle.id, NewStep(name=UNDONE, value=b"null"), now=timezone.now())
         with transaction.atomic():
-            plain, forced = handle.retry(), handle.retry(force=True)
-            assert query("SELECT count(*) FROM belay_outbox") >= 2
-        assert "force=True" in plain.get().reason
+            forced = handle.retry()
+            assert query("SELECT count(*) FROM belay_outbox") >= 1
         assert forced.get().state == "ready"
         assert [step.name for step in client.get_steps(handle.id)] == ["$forced:1"]
     """)

@@ -29,7 +29,7 @@ from django_belay.storage.base import Controlled
 
 from . import divergences, repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
-from .group_skips import UnfreezeForm
+from .group_skips import ResumeForm
 from .menu import MENU
 
 Text: TypeAlias = str | Promise
@@ -221,19 +221,18 @@ _ALL: Final = (
         batch_size=100,
     ),
     Action(
-        name="retry_force",
+        name="rerun",
         resumes=True,
-        retry=actions.Retry(force=True),
-        label=MENU["retry_force"],
+        label=_("Run the failed call again"),
         permission=actions.Retry.permission,
         effects=_effects(
-            actions.Retry.states,
-            _("Runs again even if its exception handler called a step. Completed steps are kept."),
+            actions.Retry.states | actions.Unfreeze.states,
+            _("Runs its failed call again, and passes over the calls of its exception handler."),
         ),
-        title=ngettext_lazy("Force a retry of %(count)s job", "Force a retry of %(count)s jobs", "count"),
+        title=ngettext_lazy("Retry %(count)s job", "Retry %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
         perform=partial(repair.retry, force=True),
-        log_message=lambda params: gettext("Retried with force."),
+        log_message=lambda params: gettext("Ran its failed call again."),
         form=repair.RetryForm,
         note=_(
             "Check what the handler did first. If it reversed an earlier step, as a refund reverses a charge, "
@@ -438,7 +437,7 @@ _ALL: Final = (
         ),
         perform=_apply(actions.Unfreeze),
         log_message=lambda params: gettext("Unfrozen."),
-        form=UnfreezeForm,
+        form=ResumeForm,
     ),
     Action(
         name="accept_divergence",

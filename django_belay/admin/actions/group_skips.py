@@ -6,16 +6,12 @@ from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote
 
-from django import forms
-from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import HTML
 from django_belay.admin.job_query import IdRange
-from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry
 from django_belay.exceptions import BelayError
@@ -25,7 +21,7 @@ from django_belay.failures import read_skips
 from django_belay.storage.base.group_retries import narrow_skips
 from django_belay.storage.base.group_skips import Skip
 
-from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
+from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm
 
 
 class ResumeForm(ActionForm):
@@ -69,34 +65,8 @@ class ResumeForm(ActionForm):
             yield HTML.format(text, count=format_number(count), name=HTML.name(name))
 
 
-class UnfreezeForm(ResumeForm):
-    """A form on which a person accepts the handlers' steps one by one, so that none is accepted unseen."""
-
-    accepted_steps = forms.MultipleChoiceField(
-        label=_("Also unfreeze the jobs that called"),
-        help_text=_("Select a step only if it undid nothing. The jobs that called the others are skipped."),
-        widget=forms.CheckboxSelectMultiple,
-        required=False,
-    )
-
-    def __init__(self, data: Any = None, **options: Any) -> None:
-        super().__init__(data, **options)
-        if self.is_group and self.handler_steps:
-            choices = [(quote(name), sanitize(name)) for name in self.handler_steps]
-            self.fields["accepted_steps"].choices = choices  # type: ignore[attr-defined]
-        else:
-            del self.fields["accepted_steps"]
-
-
-def list_skips(
-    ids: Sequence[int], params: ActionParams, *, retry: Retry | None, group: Container[int]
-) -> list[Skip]:
+def list_skips(ids: Sequence[int], *, retry: Retry | None, group: Container[int]) -> list[Skip]:
     """Return the jobs among ``ids`` that a confirmed action on ``group`` skips."""
-    accepted = params.get("accepted_steps", ())
     storage = get_running_storage()
-    skips = read_skips(storage, ids, force=bool(retry and retry.force))
-    if retry:
-        skips = narrow_skips(storage, retry, group, skips)
-    return [
-        one for one in skips.values() if one.handler_step is None or quote(one.handler_step) not in accepted
-    ]
+    skips = read_skips(storage, ids)
+    return list((narrow_skips(storage, retry, group, skips) if retry else skips).values())

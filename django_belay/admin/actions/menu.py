@@ -9,7 +9,6 @@ from django.utils.translation import gettext_lazy as _
 #: The label of each action that applies to any number of jobs, in menu order.
 MENU: Final = {
     "retry": _("Retry"),
-    "retry_force": _("Force retry"),
     "dismiss": _("Dismiss"),
     "run_now": _("Run now"),
     "cancel": _("Cancel"),

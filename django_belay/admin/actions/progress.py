@@ -326,7 +326,7 @@ def _process_batch(
     """
     by_id = {job.pk: job for job in batch}
     if action.resumes and run.is_group:
-        for skip in list_skips(list(by_id), run.params or {}, retry=action.retry, group=pending):
+        for skip in list_skips(list(by_id), retry=action.retry, group=pending):
             _record_skip(run, skip)
             del by_id[skip.job_id]
     results = _call_action(action, list(by_id), run.params or {}) if by_id else []

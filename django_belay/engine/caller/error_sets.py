@@ -45,6 +45,10 @@ class ErrorSet:
         target = entry[1]() if entry else None
         return target is not None and (target is error or target is vars(error))
 
+    @property
+    def is_freed(self) -> bool:
+        return all(reference() is None for _, reference in list(self._entries.values()))
+
     def add(self, *errors: BaseException) -> None:
         for error in errors:
             if error not in self:

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Generator, Hashable, Iterator
 from contextvars import ContextVar, Token
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
@@ -71,6 +71,23 @@ class RunningStep:
         return info
 
 
+class Handling(NamedTuple):
+    """An exception that is being handled, with the path, the number of steps and the parents of the handler's sequence."""
+
+    error: BaseException
+    path: str
+    steps: int
+    parents: tuple[str, ...]
+
+
+class _ThreadState(threading.local):
+    #: What the code that submitted a pool thread's call was handling.
+    handling: tuple[Handling, ...] = ()
+
+
+this_thread = _ThreadState()
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class CallSequence:
     """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
@@ -90,6 +107,8 @@ class CallSequence:
         counts: The number of other calls so far, by name, and of equal ``@step`` calls.
         tasks: The paths of the tasks that the sequence has created.
         handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
+        handling: What the code that started the sequence's task or thread was handling.
+        has_ended: Whether the sequence's call in a thread pool has.
         is_legacy: Whether the run's history was started under version 1 of the rules.
         numbers_tasks: Whether asyncio tasks are numbered when they are created. Otherwise each is named after
             its first durable call.
@@ -113,6 +132,8 @@ class CallSequence:
     tasks: set[str] = field(default_factory=set)
     numbers_tasks: bool = True
     handles_cancel: bool = field(init=False)
+    handling: tuple[Handling, ...] = field(init=False, default=(), repr=False)
+    has_ended: bool = field(init=False, default=False)
     is_legacy: bool = field(init=False)
     live_sequences: set[ref[CallSequence]] = field(init=False, repr=False)
     live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
@@ -127,6 +148,7 @@ class CallSequence:
         else:
             self.is_legacy, self.numbers_tasks = outer.is_legacy, outer.numbers_tasks
             self.live_tasks, self.live_sequences = outer.live_tasks, outer.live_sequences
+            self.handling = list_handling(outer) if self.is_task else outer.handling
             self.live_sequences.add(ref(self, self.live_sequences.discard))
 
     def release_tasks(self) -> None:
@@ -149,8 +171,26 @@ class CallSequence:
             unawaited.forget_started()  # Each entry refers to the task that made the call.
 
     def _release(self) -> None:
-        self.owner = None
+        self.owner, self.handling = None, ()
         self.unawaited.clear()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the sequence's task or thread may still make calls."""
+        if isinstance(self.owner, asyncio.Task):
+            return not self.owner.done()
+        return not self.has_ended and (not isinstance(self.owner, threading.Thread) or self.owner.is_alive())
+
+    @property
+    def is_threaded(self) -> bool:
+        """Whether the caller is a thread that works for a handler in this sequence."""
+        return any(one.path == self.path for one in (*this_thread.handling, *self.handling))
+
+    def list_running(self) -> set[str]:
+        """Return the paths of the run's unfinished tasks and threads."""
+        sequences = (reference() for reference in self.live_sequences.copy())
+        tasks = (one for one in sequences if one and one.is_task and one.outer and one.path != one.outer.path)
+        return {one.path for one in tasks if one.is_running}
 
     @property
     def base(self) -> CallSequence:
@@ -237,6 +277,19 @@ def list_handled() -> list[BaseException]:
     while error is not None and id(error) not in errors:
         errors[id(error)], error = error, error.__context__
     return list(errors.values())
+
+
+def list_handling(sequence: CallSequence) -> tuple[Handling, ...]:
+    """Return the exceptions of the handlers that the caller is in, or that have started its task or thread."""
+    inherited = sequence.handling if sequence.handling and sequence.is_running else this_thread.handling
+    if not isinstance(sys.exception(), Exception):
+        return inherited
+    places = {id(one.error): one for one in inherited}
+    errors = (error for error in list_handled() if isinstance(error, Exception))
+    own = [
+        places.pop(id(one), Handling(one, sequence.path, sequence.steps, sequence.parents)) for one in errors
+    ]
+    return (*own, *places.values())
 
 
 def get_caller() -> object:

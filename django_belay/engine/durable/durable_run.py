@@ -20,6 +20,7 @@ from django_belay.engine.caller.sequences import CallSequence, current_sequence,
 from django_belay.engine.caller.threads import Threads
 from django_belay.engine.durable import run_end
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
+from django_belay.engine.durable.calls.handlers import HandlerMissed
 from django_belay.engine.durable.calls.limit_usage import Throttles
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.refusals import Refusals
@@ -31,7 +32,7 @@ from django_belay.engine.durable.failures import Failure
 from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.suspension import Wait, build_suspension
 from django_belay.engine.durable.tasks import track_tasks
-from django_belay.engine.endings.decision import Ending, Resumption
+from django_belay.engine.endings.decision import Ending
 from django_belay.engine.limits.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -227,8 +228,6 @@ class DurableRun:
         )
         if self.throttles:
             self.throttles.join_lines(error, self.parked_on, self.run, self.services, self.write)
-        if self._ending.resumption is Resumption.AT_ONCE:
-            raise Snooze(self.services.clock.now()) from None
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Await the job's function."""
@@ -278,12 +277,22 @@ class DurableRun:
         self._continuation = None if error is None else find_continuation(error)
         if self._calls:
             error = None if self._continuation else error
-            self.calls.finish(error)
-            if error is not None:
-                self._ending = Failure(error, self.calls, self.run).begin()
+            self._finish(error)
         elif error is None and self.root.unawaited:
             self.root.unawaited.check()
         return self._continuation is not None
+
+    def _finish(self, error: BaseException | None) -> None:
+        """Note how the job's function has ended, or raise the error that ends the run instead."""
+        try:
+            self.calls.finish(error)
+            if missed := run_end.check_handlers(self.calls, error):
+                raise self.calls.replace_stop(missed)
+        except HandlerMissed as stop:
+            self._ending = Failure(stop, self.calls, self.run).begin()
+            raise
+        if error is not None:
+            self._ending = Failure(error, self.calls, self.run).begin()
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O."""

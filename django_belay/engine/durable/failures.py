@@ -1,42 +1,34 @@
-"""Record what later runs must know about the error that has ended a job's function.
+"""End a job that an error stops although it has attempts left, and record how a person can continue it.
 
-A replay would raise an error again if the job has made durable calls since. Such a job writes one of two markers:
-
-- ``UNDONE`` keeps a retry from continuing. A forced retry renames it to ``FORCED``.
-- A job that an accident is about to freeze writes ``FORCED`` itself. That names the failures that no longer count, so
-  their calls run again with the same names and keys. A child job that fails writes the same value as ``UNDONE``, and its
-  parent forces the retry.
-
-If it would be unsafe to run the calls again, as ``later_calls`` decides, the job writes neither and *needs review*. Its
-failure stands, and it makes no new call until it has reached the recorded ones.
-
-A job whose handler has called a step writes ``HELD`` instead of ``FORCED``. Its failure then stands, so that no crash runs
-the work again. Once a person has unfrozen the job, its next run replays the failure. If that ends the job again, the run
-writes ``FORCED`` and the job continues at once. A handler whose bug has been fixed goes on instead. An error without a
-record can't be replayed, so its ``FORCED`` has the key ``FREEZES``: if the run dies before its ack, the next one freezes
-the job.
+A job stops if a recorded failure escapes, if any error leaves the handler of one that has no record, if a handler gives
+up, or if a run doesn't return to a handler. See ``calls.handlers``. It then writes a ``HandledError``: as ``HELD`` if it is
+about to be frozen, and otherwise as ``UNDONE``. A retry by the job's ID turns either into ``FORCED``, after which the
+records that it lists no longer count.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
-from dataclasses import asdict
+from collections.abc import Collection
+from dataclasses import asdict, replace
+from functools import cached_property
+from itertools import dropwhile, takewhile
 
 from django_belay.contract.error_entry import step_field
+from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.calls.handlers import Handler, HandlerMissed
 from django_belay.engine.durable.calls.matching import Calls
-from django_belay.engine.durable.cleanup import later_calls
 from django_belay.engine.endings.accidents import is_decision, iter_failed_children, may_apply
-from django_belay.engine.endings.decision import Ending, Resumption
+from django_belay.engine.endings.decision import Ending
 from django_belay.engine.endings.mismatches import find_difference
 from django_belay.engine.endings.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
-from django_belay.exceptions import BelayError, ChildrenFailed
-from django_belay.records import unfreezing
-from django_belay.records.cleanup import HELD
-from django_belay.records.compensations import DECLARED, has_work_to_undo
+from django_belay.exceptions import BelayError, Fail
+from django_belay.records.cleanup import HELD, UNDONE
+from django_belay.records.compensations import DECLARED, WITHDRAWN, has_work_to_undo
+from django_belay.records.fork import get_point
 from django_belay.records.handled_error import FREEZES, RETRY_HINT, HandledError
-from django_belay.records.reserved import CHILD_FAILURES, FAILED, FORCED, SPAWN
-from django_belay.records.step_history import read_header, read_value, split_position
+from django_belay.records.reserved import CALLED, CHILD_FAILURES, FAILED, HANDLER, SPAWN
+from django_belay.records.step_history import read_value
 
 # The most calls of a handler that are sure to fit in its record.
 _MAX_CALLS = 1_000
@@ -47,183 +39,132 @@ class Failure:
 
     def __init__(self, error: BaseException, calls: Calls, run: Run) -> None:
         self._error, self._calls, self._run = error, calls, run
-        self._handled, self._options = calls.handled, run.definition.options
+        self._handlers, self._options = calls.handlers, run.definition.options
 
     def begin(self) -> Ending:
         """Return the run's ending. If the error is not retried, add notes that say why and what to do."""
-        is_recorded = self._handled.is_recorded(self._error)
-        if is_recorded:
-            notes = vars(self._error).setdefault("__notes__", [])  # add_note() fails for a frozen dataclass.
-            notes += [RECORDED_FAILURE, self._advise(), RETRY_HINT]
-        return Ending(self._error, is_recorded=is_recorded, handler_steps=self._list_handler_steps())
+        error = self._error
+        if not self._is_stop():
+            calls = [call for handler in self._handlers.list_left(error) for call in handler.calls]
+            return Ending(error, fallback_steps=calls)
+        handled = self._describe()
+        if isinstance(error, Exception):
+            advice = handled.advise(self._calls.cleanup.job.id, list(self._calls.history.steps.values()))
+            notes = vars(error).setdefault("__notes__", [])  # add_note() fails for a frozen dataclass.
+            notes += [RECORDED_FAILURE, f"Its exception handler {handled.action}. {advice}", RETRY_HINT]
+        return Ending(error, handled=handled)
 
-    def pass_over(self, ending: Ending) -> Resumption | None:
-        """If the error is an accident that a replay would repeat, record how the job resumes. This blocks."""
-        error, run, cleanup = self._error, self._run, self._calls.cleanup
-        if not isinstance(error, Exception) or run.is_interrupted or not self._may_freeze():
-            return None
-        if cleanup.is_requested or find_difference(error):
-            return None
-        interrupted = self._handled.find_interrupted(error)
-        if interrupted is not None and self._is_resumable():
-            earlier = Failure(interrupted, self._calls, run)
-            if earlier._is_old():
-                return earlier.pass_over(ending)
-        failures = self._list_records()
-        if not ((failures or self._handled.is_recorded(error)) and self._is_resumable()):
-            return None
-        if self._needs_review():
-            return Resumption.AFTER_REVIEW
-        is_old = self._is_old()
-        if not (is_old or (ending.is_final(run.job, self._options) and self._is_frozen_by_accident())):
-            return None
-        must_wait = not is_old and bool(self._list_handler_steps())
-        prefix = HELD if failures and must_wait else FORCED
-        number = sum(name.startswith(prefix) for name in self._calls.steps.names()) + 1
-        freezes = {FREEZES: run.job.id} if must_wait and not failures else {}
-        marker = self._find_held(failures) if is_old else None
-        cleanup.mark(f"{prefix}accident:{number}", asdict(marker or self._describe()) | freezes)
-        return Resumption.AT_ONCE if is_old else Resumption.AFTER_UNFREEZE
-
-    def _find_held(self, failures: Sequence[str]) -> HandledError | None:
-        """Return what the run that held these failures saw. A replay doesn't see the failures inside a failed step."""
-        steps = list(self._calls.history.steps.values())
-        marker = next((step for step in reversed(steps) if step.name.startswith(HELD)), None)
-        held = marker and HandledError.read(marker, ())
-        return held if held and set(failures) < set(held.reopened or ()) else None
-
-    def _is_old(self) -> bool:
-        """Return whether the job was unfrozen after the failure, and after an error that named any handler steps."""
-        names, failures = self._calls.steps.names(), self._list_records()
-        record = unfreezing.find_record(names)
-        if not (record and failures and unfreezing.list_earlier(names).issuperset(failures)):
+    def record(self) -> bool:
+        """Write the marker of a job that stops, and return whether it does. This blocks."""
+        self._calls.deferred.record_kept()
+        if not self._is_stop():
             return False
-        return not self._list_handler_steps() or unfreezing.has_resumed_after_handler(self._run.job, record)
+        value = asdict(self._describe())
+        if self._will_freeze():
+            number = sum(name.startswith(HELD) for name in self._calls.steps.names()) + 1
+            self._calls.cleanup.mark(f"{HELD}accident:{number}", value | {FREEZES: self._run.job.id})
+        else:
+            self._calls.cleanup.mark(UNDONE, value)
+        return True
 
-    def forbid_retry(self, ending: Ending) -> bool:
-        """Record ``UNDONE`` if the job fails for good after it has moved past an error, and return whether it did."""
-        if ending.resumption:
+    def _is_stop(self) -> bool:
+        error = self._error
+        if not isinstance(error, Exception | Fail):
             return False
-        is_forbidden = self._handled.is_recorded(self._error) or self._has_ended_handler(ending)
-        if is_forbidden:
-            self._calls.record_undone(self._describe())
-        return is_forbidden
+        if isinstance(error, HandlerMissed) or self._handlers.is_final(error) or self._given_up:
+            return True
+        has_children = bool(self._calls.numbering.spawn_of_child)
+        return has_children and not find_difference(error) and bool(self._list_child_failures())
 
-    def _has_ended_handler(self, ending: Ending) -> bool:
-        """Return whether the job fails for good while handling an error that it has moved past."""
-        error, handled, steps = self._error, self._error.__context__, self._calls.steps
-        if isinstance(error, BelayError) or not handled or not self._handled.is_recorded(handled):
-            return False
-        if step_field(error) not in ({}, step_field(handled)):
-            return False  # A step of the handler has failed, and can run again.
-        may_resume = DECLARED in steps.history.steps or self._run.job.parent_id is not None
-        if ending.handler_steps or (may_resume and self._options.freeze_on_error):
-            return self._is_decision()  # After an accident, it resumes as a retry would.
-        return ending.is_final(self._run.job, self._options)
+    @cached_property
+    def _given_up(self) -> BaseException | None:
+        """The recorded failure whose handler has raised a decision, if one has."""
+        error, handled = self._error, self._error.__context__
+        if isinstance(error, BelayError) or handled is None or find_difference(error):
+            return None
+        is_own = step_field(error) in ({}, step_field(handled))  # Otherwise the handler's step can run again.
+        return handled if is_own and self._handlers.list_failures(handled) and self._is_decision() else None
 
-    def _may_freeze(self) -> bool:
-        """Return whether an accident of this run may freeze the job or an ancestor."""
-        job, definition = self._run.job, self._run.definition
-        is_child = job.parent_id is not None
-        is_replay = self._calls.steps.is_read_only
-        return not is_replay and may_apply(job.kind, definition, may_be_child=is_child)
+    def _is_decision(self) -> bool:
+        return is_decision(self._error, self._options, self._calls.numbering.spawn_of_child)
 
-    def _is_decision(self, child_ids: Container[int] = ()) -> bool:
-        return is_decision(self._error, self._options, child_ids)
-
-    def _is_resumable(self) -> bool:
-        """Return whether the error is an accident after which an unfreeze, of the job or an ancestor, may resume it."""
-        if not self._may_freeze() or self._is_decision(self._calls.numbering.spawn_of_child):
-            return False
-        return self._run.job.parent_id is not None or self._is_frozen_by_accident()
-
-    def _is_frozen_by_accident(self) -> bool:
-        """Return whether an accident would freeze the job itself."""
+    def _will_freeze(self) -> bool:
         records = self._calls.history.steps
-        may_freeze = self._options.freeze_on_error and DECLARED in records
-        return may_freeze and has_work_to_undo(list(records.values()))
-
-    def _needs_review(self) -> bool:
-        """Return whether the calls that followed the accident make it unsafe to run the failed work again."""
-        history = self._calls.history
-        later = later_calls.list_later(history, self._list_records(), self._list_handler_calls())
-        return later_calls.need_review(history, later, self._list_handler_steps())
-
-    def _list_handler_calls(self) -> list[str]:
-        return self._handled.list_calls(self._error) if self._handled.is_recorded(self._error) else []
-
-    def _list_handler_steps(self) -> list[str]:
-        """Return the calls that a person must know of before the job resumes. See ``Ending``."""
-        interrupted = self._handled.find_interrupted(self._error)
-        return self._list_handler_calls() if interrupted is None else self._handled.list_calls(interrupted)
-
-    def _list_records(self) -> list[str]:
-        """Return the records that would make a later run raise the error again, or cancel the calls beside it."""
-        error, history, records = self._error, self._calls.history, []
-        failures = self._handled.list_failures(error)
-        for failure in failures:
-            for name in (FAILED + step for step in step_field(failure).get("steps", ())):
-                if name in history.steps:
-                    records.append(name)
-                    if history.is_loaded(name):  # This run has not seen what the step's own handlers did.
-                        break
-        errors, child_ids = (error, error.__cause__ or error, *failures), self._calls.numbering.spawn_of_child
-        ids = {child.job_id for one in errors for child in iter_failed_children(one, child_ids)}
-        parts = [
-            step for name, step in list(history.steps.items()) if ids and name.startswith(CHILD_FAILURES)
-        ]
-        waits = {
-            step.name.rpartition(":")[0]
-            for step in parts
-            if any(one["job_id"] in ids for one in read_value(step))
-        }
-        records += [step.name for step in parts if step.name.rpartition(":")[0] in waits]
-        records += later_calls.list_cancellations(history, records)
-        return list(dict.fromkeys(records))
+        may_freeze = DECLARED in records and may_apply(
+            self._run.job.kind, self._run.definition, may_be_child=False
+        )
+        return may_freeze and not self._is_decision() and has_work_to_undo(list(records.values()))
 
     def _describe(self) -> HandledError:
         """Return the value of the marker."""
-        if self._is_resumable() and not self._needs_review():
-            return HandledError(calls=self._list_handler_calls()[:_MAX_CALLS], reopened=self._list_records())
-        error = self._error
-        if not self._handled.is_recorded(error):
-            error = error.__context__ or error
-        failures, names = self._handled.list_failures(error), self._handled.list_calls(error)
-        if failures:
-            points = filter(None, map(self._find_failed_call, failures))
-            return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=next(points, None))
-        if len(names) > _MAX_CALLS or self._has_moved_on(names):
-            return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=names[0])
-        return HandledError(calls=names)
+        error, names = self._error, self._calls.steps.names()
+        handlers = self._handlers.list_left(error)
+        failures = self._list_failure_records(handlers)
+        first = {HANDLER + error.call} if isinstance(error, HandlerMissed) else self._list_entrances(failures)
+        records = {*failures, *first, *(name for handler in handlers for name in handler.records)}
+        later = list(dropwhile(lambda name: name not in records, names))
+        entrances = [name for name in later if name.startswith(HANDLER)]
+        # A job that has missed a handler may have left it long ago, so not every later call is the handler's.
+        own = [
+            name.removeprefix(HANDLER) for name in (entrances if isinstance(error, HandlerMissed) else later)
+        ]
+        calls = [call for handler in handlers for call in handler.calls]
+        calls = list(dict.fromkeys([*calls, *(name for name in own if _is_call(name))]))
+        # The first record can follow the handler's withdrawal, or the failures of concurrent calls.
+        before = list(takewhile(lambda name: not _is_call(name), reversed(names[: len(names) - len(later)])))
+        has_withdrawn = any(name.startswith(WITHDRAWN) for name in (*later, *(before if entrances else ())))
+        has_child = any(name.startswith((SPAWN, CALLED)) for name in (*calls, *own))
+        handled = HandledError(calls=calls[:_MAX_CALLS], is_decision=self._is_decision())
+        if has_withdrawn or has_child:
+            handled = replace(handled, can_force=False, fork_point=self._find_fork_point(failures, calls))
+        nearby = {*before, *later} if failures else set()
+        reopened = [
+            name for name in names if name in records or (name in nearby and self._is_unanswered(name))
+        ]
+        return replace(handled, reopened=[*reopened, *(name for name in entrances if name not in records)])
 
-    def _advise(self) -> str:
-        """Say what the job did after the error, and how to finish it."""
-        handled, job_id = self._describe(), self._calls.cleanup.job.id
-        if not handled.is_accident and self._is_resumable():  # It needs review.
-            advice = f'That may have acted on the failure. For the ways to finish the job, run "belay_jobs show {job_id}".'
-        else:
-            advice = handled.advise(job_id, list(self._calls.history.steps.values()))
-        return f"Its exception handler {handled.action}. {advice}"
+    def _list_failure_records(self, handlers: Collection[Handler]) -> list[str]:
+        """Return the records that would make a later run raise the error again."""
+        error, records = self._error, self._calls.history.steps
+        failures = self._handlers.list_failures(self._given_up or error)
+        replaced = error.__context__
+        # An error may have replaced a failure without naming it as its cause, before any handler made a call.
+        if handlers and replaced is not None and not self._handlers.list_left(replaced):
+            failures += self._handlers.list_failures(replaced)
+        steps = [FAILED + step for one in failures for step in step_field(one).get("steps", ())]
+        return [name for name in steps if name in records] + self._list_child_failures(failures)
 
-    def _find_failed_call(self, failure: BaseException) -> str | None:
-        """Return the innermost step, or the spawn, whose recorded failure this is."""
-        spawn_of_child = self._calls.numbering.spawn_of_child
-        if isinstance(failure, ChildrenFailed):
-            for child in failure.failures:
-                if child.job_id in spawn_of_child:
-                    return SPAWN + spawn_of_child[child.job_id]
-        steps: list[str] = step_field(failure).get("steps", [])
-        return next((step for step in reversed(steps) if FAILED + step in self._calls.history.steps), None)
+    def _list_child_failures(self, failures: Collection[BaseException] = ()) -> list[str]:
+        """Return the records of the waits whose failed child jobs are in the error, which a wait may have returned."""
+        errors = (self._error, self._error.__cause__ or self._error, *failures)
+        child_ids, records = self._calls.numbering.spawn_of_child, self._calls.history.steps
+        ids = {child.job_id for one in errors for child in iter_failed_children(one, child_ids)}
+        parts = [name for name in list(records) if name.startswith(CHILD_FAILURES)] if ids else []
+        failed = (name for name in parts if any(one["job_id"] in ids for one in read_value(records[name])))
+        waits = {name.rpartition(":")[0] for name in failed}
+        return [name for name in parts if name.rpartition(":")[0] in waits]
 
-    def _has_moved_on(self, names: Sequence[str]) -> bool:
-        """Return whether the job left its handler, and called another step before it raised the error again."""
-        history = self._calls.history
-        headers = filter(None, map(read_header, list(history.steps.values())))
-        positions = {header.position: header.call for header in headers if header.arguments is not None}
-        own = {*names, *history.bypassed}
-        for position, call in positions.items():
-            if call in own and call not in history.bypassed:
-                path, number = split_position(position)
-                if positions.get(f"{path}#{number + 1}", call) not in own:
-                    return True
-        return False
+    def _list_entrances(self, failures: Collection[str]) -> set[str]:
+        """Return the records of the handlers inside failed steps, which a replay doesn't enter."""
+        nested = (
+            name for one in failures for name in self._calls.history.nested_in(one.removeprefix(FAILED))
+        )
+        return {name for name in nested if name.startswith(HANDLER)}
+
+    def _is_unanswered(self, name: str) -> bool:
+        """Return whether a record is that of another call that failed or was cancelled, and that had no fallback."""
+        return name.startswith(FAILED) and name.removeprefix(FAILED) not in self._handlers.answered
+
+    def _find_fork_point(self, failures: list[str], calls: list[str]) -> str | None:
+        """Return the innermost failed step, the spawn of a failed child job, or else the handler's first call."""
+        spawns = self._calls.numbering.spawn_of_child
+        points = [name.removeprefix(FAILED) for name in reversed(failures) if name.startswith(FAILED)]
+        for name in failures:
+            if name.startswith(CHILD_FAILURES):
+                ids = (one["job_id"] for one in read_value(self._calls.history.steps[name]))
+                points += (SPAWN + spawns[job_id] for job_id in ids if job_id in spawns)
+        return next(filter(None, map(get_point, (*points, *calls))), None)
+
+
+def _is_call(name: str) -> bool:
+    return not is_reserved(name) or name.startswith(SPAWN)

@@ -24,7 +24,14 @@ from django_belay.engine.caller.current import (
     join_submitter,
     pool_task,
 )
-from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.sequences import (
+    CallSequence,
+    Handling,
+    current_sequence,
+    get_caller,
+    list_handling,
+    this_thread,
+)
 from django_belay.engine.caller.threads import Starter, Threads, find_starter, starters
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import call_for_handler, is_handling_interrupt
@@ -47,7 +54,7 @@ def track_pools() -> None:
         if (run or task) and cpython.runs_in_this_interpreter(self):
             if is_handling_interrupt():
                 function = partial(call_for_handler, function)
-            function = partial(_call, run, task, function)
+            function = partial(_call, run, task, _list_handling(), function)
         future = executor_submit(self, function, *args, **kwargs)
         if task:
             task[0].calls.pool_calls.add(future)
@@ -115,12 +122,29 @@ def _create_task(function: Any) -> PoolTask | None:
     )
 
 
-def _call(run: Run | None, task: PoolTask | None, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _list_handling() -> tuple[Handling, ...]:
+    caller = find_caller()
+    return list_handling(find_sequence(caller[1])) if caller else ()
+
+
+def _call(
+    run: Run | None,
+    task: PoolTask | None,
+    handling: tuple[Handling, ...],
+    function: Any,
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     values: dict[ContextVar[Any], object] = {current_run: run}
     if task:
         task[1].owner = get_caller()
         values |= {pool_task: task, current_job_run: None, current_sequence: None}
     with ExitStack() as stack:
+        stack.callback(setattr, this_thread, "handling", this_thread.handling)
+        this_thread.handling = handling
+        if task:
+            stack.callback(setattr, task[1], "has_ended", True)
         for variable, value in values.items():
             stack.callback(variable.reset, variable.set(value))
         return function(*args, **kwargs)

@@ -23,6 +23,24 @@ def is_needed(calls: Calls, run: Run) -> bool:
     )
 
 
+def check_handlers(calls: Calls, error: BaseException | None) -> BaseException | None:
+    """Return the error that ends a run which returns or waits, and has missed a handler. This does not block."""
+    is_waiting = isinstance(error, Park | Snooze) and not isinstance(
+        error, SimulatedCrash | path_checks.RetryInNewRun
+    )
+    if not (error is None or is_waiting) or not (calls.steps.has_history and calls.history.loaded):
+        return None
+    for entrance in list(calls.handlers.ahead.values()):
+        if error is None:
+            is_missed = not f"{entrance.path}/".startswith(calls.background)
+        else:  # A task, or the next attempt of a step, may still get to its handler.
+            is_outermost = not (entrance.path or entrance.running) and calls.root.steps >= entrance.steps
+            is_missed = is_outermost or calls.handlers.has_left(entrance)
+        if is_missed:
+            return calls.miss_handler(entrance)
+    return None
+
+
 def record(
     ending: Ending,
     calls: Calls,
@@ -35,8 +53,6 @@ def record(
     error = ending.error
     failure = Failure(error, calls, run) if isinstance(error, Exception | Fail) else None
     try:
-        if failure:
-            ending = ending._replace(resumption=failure.pass_over(ending))
         calls.steps.blocks.record_ended(calls.steps, all_threads=True)
         if error is None or isinstance(error, SimulatedCrash):
             calls.deferred.record_caught()
@@ -46,12 +62,12 @@ def record(
             if calls.effects:
                 calls.effects.settle()
                 calls.effects.save_enqueued(services)
-            is_undone = failure and failure.forbid_retry(ending)
+            is_stopped = failure and failure.record()
             if error is None:
                 _record_return(calls, run)
             elif isinstance(error, Park | Snooze):
                 _record_suspension(calls, error, bool(parked_on) and not has_stopped_threads)
-            elif isinstance(error, Exception) and not (is_undone or run.definition.extension):
+            elif isinstance(error, Exception) and not (is_stopped or run.definition.extension):
                 path_checks.check_error(calls, error, run.definition.options.give_up_on)
             ending = calls.backoffs.add_progress(ending)
             calls.backoffs.end(ending, parked_on)

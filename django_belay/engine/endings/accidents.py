@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import IN_HANDLER
 from django_belay.contract.job import JSON, Step
-from django_belay.contract.outcome import DECISION, NEEDS_REVIEW
+from django_belay.contract.outcome import DECISION
 from django_belay.engine.endings.outcomes import list_leaves, primary_exception
 from django_belay.engine.run import Halt
 from django_belay.exceptions import (
@@ -25,7 +25,7 @@ from django_belay.exceptions import (
     SignalTimeout,
 )
 from django_belay.records.reserved import CLEANUP, SPAWN
-from django_belay.records.unfreezing import CHILD_ACCIDENT, get_handler_step
+from django_belay.records.unfreezing import CHILD_ACCIDENT, get_handler_step, is_rerun_refused
 from django_belay.registry import JobDefinition, JobOptions
 
 #: A job's records by name.
@@ -56,8 +56,8 @@ def has_ended_by_decision(child: JobError) -> bool:
     return _has_flag(child, DECISION)
 
 
-def has_child_that_needs_review(error: BaseException, child_ids: Container[int]) -> bool:
-    return any(_has_flag(child, NEEDS_REVIEW) for child in iter_failed_children(error, child_ids))
+def has_child_without_rerun(error: BaseException, child_ids: Container[int]) -> bool:
+    return any(is_rerun_refused(child.errors) for child in iter_failed_children(error, child_ids))
 
 
 def list_handler_steps(error: BaseException, child_ids: Container[int]) -> list[str]:

@@ -22,7 +22,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 from django_belay.contract.error_entry import named_entry, step_field
@@ -32,8 +31,9 @@ from django_belay.contract.outcome import (
     ACCIDENT,
     DECISION,
     DIFFERENCE,
+    FALLBACK_STEP,
     HANDLER_STEP,
-    NEEDS_REVIEW,
+    NO_RERUN,
     Awaiting,
     Cancelled,
     Failed,
@@ -63,16 +63,6 @@ from django_belay.records.compensations import has_work_to_undo
 from django_belay.registry import JobOptions
 
 
-class Resumption(Enum):
-    """When the failed work runs again, after an accident that durable calls have followed."""
-
-    AFTER_UNFREEZE = auto()
-    #: Those calls may have acted on the failure, so an unfreeze is not enough.
-    AFTER_REVIEW = auto()
-    #: The failure is older than the last unfreeze, as when one outage has failed several calls.
-    AT_ONCE = auto()
-
-
 class Ending(NamedTuple):
     """What is known about an attempt that did not succeed.
 
@@ -81,10 +71,9 @@ class Ending(NamedTuple):
         failure: The error entry if there was no exception, as when the job's last lease has expired.
         is_engine_error: Whether ``failure`` is an error inside the engine. Any other ``failure`` is final.
         retry_at: An extension's choice, which overrides the job's options.
-        is_recorded: Whether the job has made durable calls since the error, so that a retry would raise it again.
-        handler_steps: The calls that the job made while handling the error. They may have undone its work, so no
-            error that follows them is retried, even one that middleware raises instead.
-        resumption: How the job continues, if it is frozen although a retry could not help.
+        handled: What the job did after its error, if that stops it. No error is then retried, even one that middleware
+            raises instead.
+        fallback_steps: Otherwise, the calls of the handlers that the error has left, and that every run returns to.
         is_retry_free: Whether a ``RetryAfter`` snoozes the job instead of consuming the attempt.
         has_advanced: Whether a step has finished since the last failure, which restarts the count of zero delays.
         records: The job's records, unless they are unknown.
@@ -94,19 +83,15 @@ class Ending(NamedTuple):
     failure: Mapping[str, JSON] | None = None
     is_engine_error: bool = False
     retry_at: datetime | Literal["never"] | None = None
-    is_recorded: bool = False
-    handler_steps: Sequence[str] = ()
-    resumption: Resumption | None = None
+    handled: handled_error.HandledError | None = None
+    fallback_steps: Sequence[str] = ()
     is_retry_free: bool = False
     has_advanced: bool = False
     records: accidents.Records | None = None
 
     def with_error(self, error: BaseException) -> Ending:
         """Return the ending with this error, which middleware or the engine may have raised in place of the job's."""
-        if error is self.error:
-            return self
-        is_recorded = self.is_recorded and outcomes.is_copy_of_group(error, self.error)
-        return self._replace(error=error, is_recorded=is_recorded, resumption=None)
+        return self._replace(error=error)
 
     @property
     def is_free(self) -> bool:
@@ -121,7 +106,7 @@ class Ending(NamedTuple):
             return isinstance(error, Fail | BudgetStop)
         if self.retry_at or self.is_free:
             return self.retry_at == "never"
-        if self.handler_steps or (self.is_recorded and error is self.error):
+        if self.handled:
             return True
         # A wait's timeout is recorded, so it can only recur.
         has_timed_out = any(isinstance(one, SignalTimeout) for one in outcomes.list_leaves(error))
@@ -217,33 +202,28 @@ def _plan_retry(
 
 def _fail(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Failed | Frozen | Retried:
     """Return the outcome for a final error, which must not undo the job's work if it is an accident."""
-    if not rules.finds_accidents:
-        return Failed(error=entry)
     error, records = ending.error, ending.records or {}
     child_ids = accidents.list_child_ids(records)
-    undone = records.get(UNDONE) or handled_error.find_due_freeze(job.id, records.values())
-    if undone:
-        is_decided = not handled_error.is_accident(undone)
+    marker = records.get(UNDONE)
+    if error is None or isinstance(error, Halt):  # The run that wrote a marker may have died before its ack.
+        marker = marker or handled_error.find_due_freeze(job.id, records.values())
+    handled = ending.handled or (handled_error.HandledError.read(marker, ()) if marker else None)
+    children = [] if error is None else accidents.list_handler_steps(error, child_ids)
+    described = {**entry, **_describe_handlers(handled, ending.fallback_steps, children)}
+    if not rules.finds_accidents:
+        return Failed(error=described)
+    if marker:
+        is_decided = not handled_error.is_accident(marker)
     else:
         is_decided = error is not None and accidents.is_decision(error, rules.options, child_ids)
     if is_decided:
-        if ending.handler_steps:  # They may have refunded, so a group action must skip its child jobs.
-            entry = {**entry, HANDLER_STEP: accidents.join_handler_steps(ending.handler_steps)}
-        return Failed(error=entry if job.parent_id is None else {**entry, DECISION: True})
-    retry = None if undone else _find_new_attempt(entry, ending, job, rules)
+        return Failed(error=described if job.parent_id is None else {**described, DECISION: True})
+    retry = None if handled else _find_new_attempt(entry, ending, job, rules)
     if retry:
         return replace(retry, adds_attempt=True)
-    needs_review = ending.resumption is Resumption.AFTER_REVIEW
-    if needs_review or (error is not None and accidents.has_child_that_needs_review(error, child_ids)):
-        entry = {**entry, NEEDS_REVIEW: True}
-    handler_steps = [
-        *ending.handler_steps,
-        *(() if error is None else accidents.list_handler_steps(error, child_ids)),
-    ]
-    if undone:  # The run that wrote it may have died before its ack.
-        handler_steps += handled_error.HandledError.read(undone, ()).calls
-    if handler_steps:
-        entry = {**entry, HANDLER_STEP: accidents.join_handler_steps(handler_steps)}
+    entry = described
+    if error is not None and accidents.has_child_without_rerun(error, child_ids):
+        entry[NO_RERUN] = True
     # If the history can't be read, there may be work to undo.
     may_undo = ending.records is None or (COMPENSATING not in records and has_work_to_undo(records.values()))
     if not (may_undo and rules.freezes_accidents):
@@ -253,9 +233,22 @@ def _fail(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Fai
         if ending.is_engine_error
         else accidents.describe_accident(entry, error, child_ids)
     )
-    if NEEDS_REVIEW in entry:
-        difference += " Later calls may have acted on that failure."
     return Frozen(error={**entry, DIFFERENCE: difference, ACCIDENT: True})
+
+
+def _describe_handlers(
+    handled: handled_error.HandledError | None, fallback_steps: Sequence[str], children: Sequence[str]
+) -> dict[str, JSON]:
+    """Return the keys of an error entry that name the calls of handlers, which group actions look for."""
+    fields: dict[str, JSON] = {}
+    if handled or children:
+        calls = [*(handled.calls if handled else ()), *children]
+        fields[HANDLER_STEP] = accidents.join_handler_steps(calls) or "ctx"  # It may only have waited.
+    elif fallback_steps:
+        fields[FALLBACK_STEP] = accidents.join_handler_steps(fallback_steps)
+    if handled and not handled.can_force:
+        fields[NO_RERUN] = True
+    return fields
 
 
 def _find_new_attempt(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Retried | None:
@@ -273,11 +266,6 @@ def _find_new_attempt(entry: dict[str, JSON], ending: Ending, job: Job, rules: R
         backoff = rules.backoff if ending.is_engine_error else None  # An expired lease has the default (§6).
         return Retried(ready_at=rules.now + outcomes.backoff_delay(backoff, anew), error=entry)
     is_halted = isinstance(outcomes.primary_exception(error), Halt)
-    if (
-        is_halted
-        or ending.is_recorded
-        or ending.handler_steps
-        or outcomes.is_final(error, anew, rules.options)
-    ):
+    if is_halted or outcomes.is_final(error, anew, rules.options):
         return None
     return _plan_retry(error, entry, ending, anew, rules)

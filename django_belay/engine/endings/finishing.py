@@ -17,7 +17,6 @@ from django_belay.contract.outcome import (
     CANCEL_REQUESTED,
     DIFFERENCE,
     HANDLER_STEP,
-    NEEDS_REVIEW,
     Continued,
     Failed,
     Frozen,
@@ -53,10 +52,6 @@ _ACCIDENT_MESSAGE = (
 _HANDLER_MESSAGE = (
     "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
     "An exception handler called a step, which may have undone some of it. For advice, run belay_jobs show with its ID."
-)
-_REVIEW_MESSAGE = (
-    "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
-    "Unfreezing alone won't finish it. For advice, run belay_jobs show with its ID."
 )
 _MISMATCH_MESSAGE = (
     "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
@@ -276,7 +271,7 @@ def _log_outcome(
         if HANDLER_STEP in outcome.error:
             message = _HANDLER_MESSAGE
         worker_log.error(
-            _REVIEW_MESSAGE if NEEDS_REVIEW in outcome.error else message,
+            message,
             job.id,
             job.kind,
             clean_text(str(outcome.error[DIFFERENCE]), max_bytes=300),

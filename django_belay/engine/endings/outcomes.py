@@ -48,7 +48,7 @@ PERMANENT_ERRORS = (
     ReplayDiverged,
 )
 
-#: The note on the exception of an ``Ending`` that ``is_recorded``. It is only for people to read.
+#: The note on the exception of an ``Ending`` that is ``handled``. It is only for people to read.
 RECORDED_FAILURE = "The job made further durable calls after this error, so it is not retried."
 #: The error of a job that exits with status 0, as a management command may do when it has finished.
 EXITED = (
@@ -108,14 +108,6 @@ def list_leaves(error: BaseException) -> list[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
-
-
-def is_copy_of_group(error: BaseException, original: BaseException | None) -> bool:
-    """Return whether an error is what remains of an exception group that has passed through ``except*``."""
-    if not (isinstance(error, BaseExceptionGroup) and isinstance(original, BaseExceptionGroup)):
-        return False
-    leaves = set(map(id, list_leaves(original)))
-    return original not in error.exceptions and leaves.issuperset(map(id, list_leaves(error)))
 
 
 def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:

@@ -117,7 +117,7 @@ def replay(
     records = services.storage.get_steps(job.id) if records is None else records
     steps = ReplaySteps(run, read_only, records, stopper)
     job_run = DurableRun(run, read_only, steps=steps)
-    run.recorded_errors = job_run.calls.handled.failures
+    run.recorded_errors = job_run.calls.deferred.failures
     result = Replay(
         job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
     )

@@ -42,6 +42,7 @@ from django_belay.records import acceptance
 from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.messages import has_continued
 from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_STEP_REASON
+from django_belay.records.unfreezing import is_frozen_by_handler
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled
 from django_belay.storage.base.group_retries import narrow_skips
@@ -267,7 +268,7 @@ class Command(PrintingCommand):
         with suppress(BelayError), translation.override("en"):  # A warning must not stop the action.
             wait_for_index()
             for skip in failures.read_skips(storage_for_client().storage, ids).values():
-                if skip.state in action.states:
+                if skip.state in action.states or (skip.state == "paused" and skip.handler_step):
                     arguments.warn(self.stderr, f"Job {skip.job_id}: {describe_skip(skip, Style())}")
 
     def _explain_skips(self, name: str, written: Sequence[_Result]) -> None:
@@ -276,9 +277,8 @@ class Command(PrintingCommand):
         for result in written:
             if result.reason and result.reason.startswith(HANDLER_STEP_REASON):
                 by_step[result.reason].append(str(result.id))
-        command = f"belay_jobs {name} --force" if name == "retry" else f"belay_jobs {name}"
         for reason, ids in by_step.items():
-            advice = f"If that step undid nothing, use: {command} {' '.join(ids)}"
+            advice = f"If that step undid nothing, use: belay_jobs retry {' '.join(ids)}"
             arguments.warn(self.stderr, f"Each of these jobs was skipped because {reason}. {advice}")
         if any((result.reason or "").startswith(ANCESTOR_REASON) for result in written):
             text = f"If a skipped job is independent of its ancestor, use: belay_jobs {name} ID"
@@ -312,11 +312,6 @@ def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
     """Add the flags for an action's parameters. Unless it is listed here, each field becomes a flag."""
     if action is Retry:
         _add_budget(parser, "The new {unit} limit, including past spending.")
-        parser.add_argument(
-            "--force",
-            action="store_true",
-            help="Also continue jobs whose exception handler called a step. Their earlier steps do not run again.",
-        )
         parser.add_argument(
             "--after-compensations",
             action="store_true",
@@ -353,7 +348,9 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
     action = SUBCOMMANDS[options["action"]]
     if action is Retry:
         return Retry.with_budget(
-            _parse_budget(options), force=options["force"], after_compensations=options["after_compensations"]
+            _parse_budget(options),
+            force=bool(options["ids"]),
+            after_compensations=options["after_compensations"],
         )
     if action is Reschedule:
         return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
@@ -439,7 +436,8 @@ def _change_by_id(action: Action, options: Mapping[str, Any], ids: Sequence[int]
                         *reversed(failures.list_generations(failures.stored_jobs(), handle.job.id))
                     ):
                         yield _Result(child.pk, "would be done", None, child.state)
-                yield _preview(handle, action.states)
+                is_rerun = isinstance(action, Retry) and is_frozen_by_handler(handle.job)
+                yield _preview(handle, action.states | {"paused"} if is_rerun else action.states)
             elif isinstance(action, Retry) and options["children"]:
                 yield from (_to_result(action, one) for one in failures.retry_with_children(action, job_id))
             elif isinstance(result := control.apply(action, job_id), Deferred):
@@ -481,11 +479,11 @@ def _pair_with_skips(
     action: Action, states: frozenset[str], handles: Iterator[JobHandle]
 ) -> Iterator[tuple[JobHandle, Controlled | None]]:
     """Yield each job of a group, with its result if the action skips it. Those that it may skip come last."""
-    storage, force = storage_for_client().storage, isinstance(action, Retry) and action.force
+    storage = storage_for_client().storage
     ids, skips, undecided = set[int](), dict[int, Skip](), list[JobHandle]()
     while page := list(islice(handles, PAGE)):
         rows = [one.job for one in page if isinstance(action, Retry | Unfreeze) and one.job.state in states]
-        skips |= find_skips(storage, rows, force=force)
+        skips |= find_skips(storage, rows)
         ids.update(row.id for row in rows)
         undecided += (one for one in page if one.id in skips)
         yield from ((one, None) for one in page if one.id not in skips)

@@ -51,7 +51,7 @@ def narrow_skips(
         ids = [pk for pk, skip in skips.items() if skip.ancestor_id in resumed]
         skips = {pk: skip for pk, skip in skips.items() if skip.ancestor_id not in resumed}
         jobs = list(_read(storage, ids))
-        skips |= find_skips(storage, jobs, force=action.force, root_id=root_id, resumed=resumed)
+        skips |= find_skips(storage, jobs, root_id=root_id, resumed=resumed)
     return skips
 
 

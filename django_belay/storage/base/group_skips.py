@@ -20,7 +20,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.retry_reasons import describe_handler_step, describe_undone_ancestor
-from django_belay.records.unfreezing import get_handler_step
+from django_belay.records.unfreezing import get_fallback_step, get_handler_step
 from django_belay.storage.base import Controlled, JobFilter
 from django_belay.storage.base.continuations import follow
 
@@ -58,14 +58,12 @@ def find_skips(
     storage: Storage,
     jobs: Sequence[Job],
     *,
-    force: bool = False,
     root_id: int | None = None,
     resumed: Container[int] = (),
 ) -> dict[int, Skip]:
     """Return the jobs to skip, by ID.
 
     Args:
-        force: Whether the person has accepted the steps that exception handlers called.
         root_id: An ancestor that the person has chosen to retry. Neither it nor its own ancestors count.
         resumed: The ancestors whose compensations the same retry prevents. See ``group_retries``.
     """
@@ -76,7 +74,8 @@ def find_skips(
         ancestors = [last_links[pk] for pk in _iter_line(job.parent_id, parents) if pk in last_links]
         ancestor_id = next((one.id for one in ancestors if one.id in undone), None)
         # An ancestor's handler may have refunded the order because this job failed.
-        handling = None if force else next(filter(_get_handler_step, (job, *ancestors)), None)
+        is_stopped = _get_handler_step(job) and get_handler_step(job.errors)
+        handling = job if is_stopped else next(filter(_get_handler_step, ancestors), None)
         if ancestor_id is not None:
             skips[job.id] = Skip(job.id, job.state, ancestor_id=ancestor_id)
         elif handling is not None:
@@ -88,7 +87,7 @@ def find_skips(
 def _get_handler_step(job: Job) -> str | None:
     """Return none for a job that has been resumed since its last error, even if an operator then froze it."""
     is_stopped = job.state in Retry.states or (job.await_scope or "").startswith(MISMATCH_SCOPE)
-    return get_handler_step(job.errors) if is_stopped else None
+    return (get_handler_step(job.errors) or get_fallback_step(job.errors)) if is_stopped else None
 
 
 def _iter_line(job_id: int | None, parents: dict[int, int | None]) -> Iterator[int]:

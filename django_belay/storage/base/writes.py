@@ -21,13 +21,11 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient, WorkflowNotFound
 from django_belay.records.approval_record import describe_answer
-from django_belay.records.cleanup import UNDONE
 from django_belay.records.debounce import is_next
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, DIVERGED_SCOPE, MISSED_UNDOS_SCOPE, RECEIPT_SCOPE
-from django_belay.records.resumption import find_handler_refusal
 from django_belay.records.shared_budget import shares_budget
-from django_belay.storage.base import Controlled, Inserted, NewStep
+from django_belay.storage.base import Controlled, Inserted, NewStep, reruns
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.missed_undos import list_missed_undos
 from django_belay.storage.base.sleeps import reject_sleeping
@@ -349,8 +347,10 @@ def _control_rows(
         # The backends give one reason for handlers and cleanups.
         results[result.job_id] = result
         if isinstance(action, Retry) and result.code == "undone":
-            rejection = _reject_handled(storage, result.job_id, action)
+            rejection = reruns.reject_failed(storage, result.job_id, action)
             results[result.job_id] = result if rejection is None else rejection
+        elif isinstance(action, Retry) and action.force and result.state == "paused" and not result.done:
+            results[result.job_id] = reruns.rerun_frozen(storage, result, now)
     return [results[pk] for pk in job_ids]
 
 
@@ -358,23 +358,9 @@ def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> 
     for pk in job_ids:
         rejection = _reject_unshared(storage, pk) if action.include_children else None
         if rejection is None and action.force:
-            rejection = _reject_handled(storage, pk, action)
+            rejection = reruns.reject_failed(storage, pk, action)
         if rejection is not None:
             yield rejection
-
-
-def _reject_handled(storage: Storage, job_id: int, action: Retry) -> Controlled | None:
-    """Return a result that rejects the retry of a job whose exception handler made durable calls."""
-    if storage.find_step(job_id, UNDONE) is None:
-        return None
-    try:
-        job = storage.get_job(job_id)
-    except JobNotFound:
-        return Controlled.missing(job_id)
-    if job.state not in Retry.states:
-        return None
-    reason = find_handler_refusal(action, job, storage.get_steps(job_id))
-    return Controlled(job_id=job_id, state=job.state, reason=reason) if reason else None
 
 
 def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:

@@ -74,6 +74,13 @@ def resume(handle):
     return handle.refresh().state
 
 
+def rerun(handle):
+    """Retry a job by its ID, run all jobs and return its state."""
+    belay_jobs("retry", handle.id)
+    drain(with_scheduled=True)
+    return handle.refresh().state
+
+
 def repair(handle):
     down.clear()
     return unfreeze(handle)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from django_belay.engine.durable.calls import matching
+from django_belay.engine.durable import failures
+from django_belay.engine.durable.calls import handlers
 from tests.integration.api.programs import do, fail_once, finish, start
 
 # An earlier release's marker identifies only the handler's last call.
@@ -16,7 +17,8 @@ def fail(request):
     def run(function):
         with pytest.MonkeyPatch.context() as patch:
             if request.param == "released":
-                patch.setattr(matching, "asdict", lambda handled: None)
+                patch.setattr(failures, "asdict", lambda handled: None)
+                patch.setattr(handlers.Handlers, "_enter", lambda *args: None)
             handle = start(function)
             assert finish(handle) == "failed"
         return handle

@@ -175,18 +175,6 @@ def names_step(ctx):
         raise
 
 
-def replaces_error(ctx):
-    ctx.step("lock", lambda: None)
-    try:
-        try:
-            ship()
-        except ConnectionError:
-            do("after")
-            raise RuntimeError  # noqa: B904 - the error has only a context
-    finally:
-        ctx.step("unlock", lambda: None)
-
-
 async def handles_group(ctx):
     try:
         async with asyncio.TaskGroup() as group:

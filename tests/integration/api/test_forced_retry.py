@@ -22,74 +22,63 @@ def test_messages_name_the_step_and_the_cures(fail):
     handle = fail(lambda: deliver())
     with pytest.raises(InvalidInput) as fork:
         handle.fork()
-    for text in (handle.job.errors[-1]["traceback"], handle.retry().reason, str(fork.value)):
-        assert re.search(r"(?s)'do#2'.*force=True.*on_failure.*undo=.*plain function.*STEP_DEFAULTS", text)
+    for text in (handle.job.errors[-1]["traceback"], str(fork.value)):
+        assert re.search(r"(?s)'do#2'.*by its ID.*on_failure.*undo=.*plain function.*STEP_DEFAULTS", text)
         assert not re.search("undone|undid", text)
-    assert handle.retry().code == "undone"
+    assert [one.code for one in bulk.retry(bulk.where(states=["failed"]))] == ["undone"]
 
 
 @pytest.mark.parametrize(
     "force",
     [
-        lambda pk: client.retry(pk, force=True),
-        lambda pk: async_to_sync(client.get(pk).aretry)(force=True),
-        lambda pk: list(bulk.retry(bulk.where(states=["failed"]), force=True)),
-        lambda pk: Job(pk=pk).retry(force=True),
-        lambda pk: call_command("belay_jobs", "retry", str(pk), "--force"),
+        lambda pk: client.retry(pk),
+        lambda pk: async_to_sync(client.get(pk).aretry)(),
+        lambda pk: list(bulk.retry(bulk.where(ids=[pk]))),
+        lambda pk: Job(pk=pk).retry(),
+        lambda pk: call_command("belay_jobs", "retry", str(pk)),
     ],
 )
-def test_each_interface_can_force_a_retry(force):
+def test_each_interface_retries_by_id(force):
     force((handle := start(lambda: deliver())).id)
     assert (finish(handle), done) == ("succeeded", ["prepare", "error"])
 
 
 @with_several_calls
-def test_child_jobs_and_enqueues_follow_the_handler(fail):
+def test_enqueues_follow_the_handler(fail):
     def main(ctx):
         later.enqueue("before")
-        deliver(
-            handler=lambda: [
-                ctx.spawn("alert", later, {"what": "alert"}),
-                do("error"),
-                later.enqueue("mail"),
-                do("log"),
-            ]
-        )
+        deliver(handler=lambda: [do("error"), later.enqueue("mail"), do("log")])
         later.enqueue("after")
         ctx.sleep("pause", 1)
 
-    assert (handle := fail(main)).retry(force=True).done
+    assert (handle := fail(main)).retry().done
     assert (finish(handle), sorted(done)) == (
         "succeeded",
-        ["after", "alert", "before", "error", "log", "mail", "prepare"],
+        ["after", "before", "error", "log", "mail", "prepare"],
     )
-
-
-@with_several_calls
-def test_call_does_not_get_the_result_of_the_handlers_child(fail):
-    outage = [0]
-
-    def main(ctx):
-        deliver(lambda: 1 / outage[0], lambda: [ctx.call(later, "error"), ctx.call(later, "log")])
-        ctx.call(later, "done")
-
-    handle, outage[0] = fail(main), 1
-    handle.retry(force=True)
-    assert (finish(handle), done) == ("succeeded", ["prepare", "error", "log", "done"])
 
 
 @pytest.mark.parametrize("point", ["fail_once#2", "$spawn:child#1"])
-def test_recorded_failure_offers_the_fork_that_runs_it_again(fail, point):
+def test_handler_that_started_a_child_job_offers_a_fork(point):
     child = deploy(fail_once, "child", max_attempts=1)
-    handle = fail(
-        lambda ctx: deliver((lambda: ctx.call(child)) if "$" in point else step(max_attempts=1)(fail_once))
-    )
-    for force in (False, True):
-        assert f"belay_jobs fork {handle.id} --from-step {point!r}" in handle.retry(force=force).reason
+
+    def main(ctx):
+        work = (lambda: ctx.call(child)) if "$" in point else step(max_attempts=1)(fail_once)
+        deliver(work, lambda: ctx.call(later, "error"))
+
+    handle = start(main)
+    assert finish(handle) == "failed"
+    assert f"belay_jobs fork {handle.id} --from-step {point!r}" in handle.retry().reason
     assert (finish(handle.fork(point)), done) == ("succeeded", ["prepare", "error"])
 
 
-def test_job_that_left_its_handler_must_be_forked():
+@pytest.mark.parametrize("fail", ["released"], indirect=True)
+def test_recorded_failure_of_an_earlier_release_offers_a_fork(fail):
+    handle = fail(lambda: deliver(step(max_attempts=1)(fail_once)))
+    assert "--from-step 'fail_once#2'" in handle.retry().reason
+
+
+def test_job_that_left_its_handler_does_not_repeat_its_later_calls():
     def main():
         errors = []
         try:
@@ -97,19 +86,20 @@ def test_job_that_left_its_handler_must_be_forked():
         except ConnectionError as error:
             errors.append(error)
         do("next")
-        raise errors[0]
+        if errors:
+            raise errors[0]
 
-    assert "fork('do#2')" in start(main).retry(force=True).reason
+    (handle := start(main)).retry()
+    assert (finish(handle), done) == ("succeeded", ["prepare", "error", "next"])
 
 
 def test_refund_is_named_although_another_step_precedes_it():
-    assert (
-        "'do#2', 'do#3'" in start(lambda: deliver(handler=lambda: [do("log"), do("refund")])).retry().reason
-    )
+    handle = start(lambda: deliver(handler=lambda: [do("log"), do("refund")]))
+    assert "'do#2', 'do#3'" in handle.refresh().job.errors[-1]["traceback"]
 
 
 def test_compensated_job_cannot_be_forced(fail):
     handle = fail(
         lambda ctx: [ctx.on_abort(do, "refund"), deliver(handler=lambda: [do("error"), ctx.fail("no")])]
     )
-    assert handle.retry(force=True).reason.startswith("its work was undone")
+    assert handle.retry().reason.startswith("its work was undone")

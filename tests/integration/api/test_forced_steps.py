@@ -1,7 +1,6 @@
-"""After a forced retry, steps are numbered past those of the exception handler."""
+"""After a retry by ID, steps are numbered past those of the exception handler."""
 
 import asyncio
-import re
 
 import pytest
 
@@ -13,25 +12,24 @@ from tests.integration.api.programs import ado, do, done, fail_once, finish, fre
 clock, fail = programs.clock, forced_retry_helpers.fail
 
 
-@pytest.mark.parametrize("where", ["job", "step", "named step"])
+@pytest.mark.parametrize("where", ["job", "step"])
 @with_several_calls
 def test_steps_follow_the_handler(fail, where):
     def main(ctx):
         def body():
-            work = (lambda: ctx.step("send", fail_once)) if where == "named step" else fail_once
-            deliver(work, lambda: [step(name="mark")(lambda: do("error"))(), do("log")])
+            deliver(fail_once, lambda: [step(name="mark")(lambda: do("error"))(), do("log")])
             do("done")
             ctx.sleep("pause", 1)
-            do("log")
+            do("end")
 
         step(body)() if where == "step" else body()
 
-    assert (handle := fail(main)).retry(force=True).done
+    assert (handle := fail(main)).retry().done
     assert (finish(handle, interrupt=where == "job"), done) == (
         "succeeded",
-        ["prepare", "error", "log", "done", "log"],
+        ["prepare", "error", "log", "done", "end"],
     )
-    assert (finish(handle.fork("do#5")), done[5:]) == ("succeeded", ["log"])
+    assert (finish(handle.fork("do#5")), done[5:]) == ("succeeded", ["end"])
 
 
 def test_enqueue_after_a_later_step_is_not_taken_for_the_handlers(fail):
@@ -40,34 +38,33 @@ def test_enqueue_after_a_later_step_is_not_taken_for_the_handlers(fail):
         do("done")
         programs.later.enqueue("sync")
 
-    (handle := fail(main)).retry(force=True)
+    (handle := fail(main)).retry()
     assert (finish(handle), done.count("sync")) == ("succeeded", 2)
 
 
 @pytest.mark.parametrize("fail", ["released"], indirect=True)
 def test_longer_handler_of_an_earlier_release_leads_to_a_fork(fail):
     handle = fail(lambda: [deliver(handler=lambda: [do("error"), do("log")]), do("done")])
-    handle.retry(force=True)
+    handle.retry()
     assert freezes(handle)
     assert "from 'do#2' instead, fork it" in last_error(handle)
     assert (finish(handle.fork("do#2")), done) == ("succeeded", ["prepare", "error", "log", "done"])
 
 
-def test_same_call_after_the_handler_runs(fail):
-    (handle := fail(lambda: [deliver(), do("error")])).retry(force=True)
-    assert (finish(handle), done) == ("succeeded", ["prepare", "error", "error"])
+def test_same_call_after_the_handler_is_replayed():
+    (handle := start(lambda: [deliver(), do("error")])).retry()
+    assert (finish(handle), done) == ("succeeded", ["prepare", "error"])
 
 
 @with_several_calls
-def test_second_failure_does_not_repeat_a_refund(fail, caplog):
+def test_second_failure_does_not_repeat_a_refund(fail):
     def main(ctx):
         deliver(lambda: 1 / (ctx.attempt // 3), lambda: [do(ctx.attempt), do("refund")])
         do("done")
 
-    (handle := fail(main)).retry(force=True)
-    assert (finish(handle), handle.retry().done, handle.retry(force=True).done) == ("failed", False, True)
+    (handle := fail(main)).retry()
+    assert (finish(handle), handle.retry().done) == ("failed", True)
     assert (finish(handle), done) == ("succeeded", ["prepare", 1, "refund", 2, "done"])
-    assert re.findall("skipped '(.*?)'", caplog.text) == ["do#3"]
 
 
 @with_several_calls
@@ -87,7 +84,7 @@ def test_tasks_follow_the_handler(fail):
         await ctx.sleep("pause", 1)
         await ado(7)
 
-    (handle := fail(main)).retry(force=True)
+    (handle := fail(main)).retry()
     assert (finish(handle), sorted(done)) == ("succeeded", [1, 2, 3, 4, 5, 6, 7])
 
 
@@ -100,11 +97,11 @@ def test_fallback_around_the_handler_is_replayed(fail):
             deliver()
         do("done")
 
-    (handle := fail(main)).retry(force=True)
+    (handle := fail(main)).retry()
     assert (finish(handle), done) == ("succeeded", ["first", "prepare", "error", "done"])
 
 
-def test_step_in_finally_runs_again():
+def test_step_in_finally_does_not_run_again():
     def main():
         do("lock")
         try:
@@ -112,17 +109,17 @@ def test_step_in_finally_runs_again():
         finally:
             do("unlock")
 
-    (handle := start(main)).retry(force=True)
-    assert (finish(handle), done) == ("succeeded", ["lock", "unlock", "unlock"])
+    (handle := start(main)).retry()
+    assert (finish(handle), done) == ("succeeded", ["lock", "unlock"])
 
 
 def test_steps_before_the_handler_must_still_match():
-    (handle := start(lambda ctx: [do("first"), do(ctx.attempt), deliver()])).retry(force=True)
+    (handle := start(lambda ctx: [do("first"), do(ctx.attempt), deliver()])).retry()
     assert (freezes(handle), done) == (True, ["first", 1, "prepare", "error"])
     assert "different value" in last_error(handle)
 
 
-def test_replayed_failure_offers_its_fork():
+def test_replayed_failure_runs_again():
     work = step(max_attempts=1)(fail_once)
     finish(handle := start(lambda ctx: deliver(work, lambda: ctx.sleep("pause", 1))))
-    assert "fork('fail_once#2')" in handle.retry(force=True).reason
+    assert (handle.retry().done, finish(handle)) == (True, "succeeded")

@@ -1,18 +1,14 @@
-"""An error that other durable calls have followed is still an accident, and one unfreeze runs its work again."""
+"""An error that other durable calls have followed is still an accident, and one retry runs its work again."""
 
 import asyncio
 import contextlib
-from dataclasses import replace
 
 import pytest
 
-from django_belay import client, current_step, next_call_was, step
-from django_belay.exceptions import StepMismatch
-from django_belay.models import Job
-from django_belay.records.step_history import Header
+from django_belay import client, current_step, step
 from django_belay.testing import drain, override_belay
 from tests.integration.api import accidents, programs
-from tests.integration.api.accidents import charge, down, resume, run, ship, unfreeze
+from tests.integration.api.accidents import charge, down, rerun, resume, run, ship
 from tests.integration.api.programs import ado, cleanup_jobs, deploy, do, done, later
 from tests.integration.api.recorded_accidents import (
     aship,
@@ -39,7 +35,7 @@ clock, outage = programs.clock, accidents.outage
 
 def repair(handle):
     down.clear()
-    return resume(handle)
+    return rerun(handle)
 
 
 #: ``test_stated_decisions.py`` has the usual handlers.
@@ -54,7 +50,7 @@ def test_job_is_frozen_and_resumes_without_repeating_work(shape, is_child):
     child = deploy(shape, "programs.middle")
     handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
     assert (handle.state, done) == ("paused", ["start", "after"])
-    assert (resume(handle), done) == ("paused", ["start", "after"])
+    assert (rerun(handle), done) == ("paused", ["start", "after"])
     assert client.replay(handle.id).divergences == []
     assert (repair(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
     assert client.replay(handle.id).agrees
@@ -70,8 +66,6 @@ def calls_step_after_nested_handler(ctx):
 @pytest.mark.parametrize("shape", [calls_step_after_nested_handler, nested_twice])
 def test_failure_that_two_levels_of_handlers_have_followed_runs_again(shape):
     handle = run(paid(shape))
-    if shape is nested_twice:  # The run that followed its sleep did not enter the inner handler.
-        assert (repair(handle), done) == ("paused", ["start", "after"])
     assert (handle.state, "handler_step" in handle.job.errors[-1]) == ("paused", True)
     assert (repair(handle), done.count("after"), done[-2:]) == ("succeeded", 1, ["ship", "end"])
 
@@ -80,7 +74,7 @@ def test_failure_that_two_levels_of_handlers_have_followed_runs_again(shape):
 def test_resumed_job_survives_a_crash_at_every_call(shape):
     handle = run(paid(shape))
     down.clear()
-    handle.unfreeze()
+    handle.retry()
     drain(with_scheduled=True, interrupt=True)
     assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
 
@@ -106,7 +100,7 @@ def test_job_without_freeze_on_error_fails():
     assert (handle.state, done) == ("failed", ["start", "after", "refund"])
 
 
-def test_one_unfreeze_runs_all_failed_calls_again_and_passes_over_their_report():
+def test_one_retry_runs_all_failed_calls_again_and_passes_over_their_report():
     async def shape(ctx):
         errors = [one for one in await asyncio.gather(*map(aship, "abcde"), return_exceptions=True) if one]
         if errors:
@@ -147,7 +141,7 @@ async def pays_in_group(ctx):
 
 @pytest.mark.parametrize(("attempts", "when"), [(1, "before the key"), (3, "after the key")])
 @pytest.mark.parametrize("shape", [gathers_payments, pays_in_group])
-def test_one_unfreeze_finishes_concurrent_payments(shape, attempts, when):
+def test_one_retry_finishes_concurrent_payments(shape, attempts, when):
     down.update(["post", when])
     with override_belay(STEP_DEFAULTS={"max_attempts": attempts}):
         assert repair(run(paid(shape))) == "succeeded"
@@ -176,7 +170,7 @@ def test_second_failure_stands_once_the_job_has_handled_it():
 
     handle = run(paid(in_with))
     deploy(paid(falls_back))
-    assert resume(handle) == "awaiting"
+    assert rerun(handle) == "awaiting"
     down.clear()
     assert (programs.finish(handle), done) == ("succeeded", ["start", "after", "post", "end"])
 
@@ -248,46 +242,36 @@ def after_bug(call):
     return shape
 
 
-UNSAFE = {
-    "unanswered": in_finally_of(suppresses_lost_answer),
-    "enqueue": in_finally_of(lambda ctx: (later.enqueue("after"), do("closed"))),
-    "compensation": in_finally_of(lambda ctx: (do("capture"), ctx.on_abort(do, "void"))),
-    "undo": in_finally_of(lambda ctx: charge()),
-    "key": before_raising(pay_out),
-    "nested key": before_raising(settle),
-    "child": in_finally_of(lambda ctx: ctx.call(later, "after")),
-    "loop": collects_errors,
+LATER_CALLS = {
+    "unanswered": (in_finally_of(suppresses_lost_answer), ["pay", "pay", "pay", "ship"]),
+    "enqueue": (
+        in_finally_of(lambda ctx: (later.enqueue("after"), do("closed"))),
+        ["closed", "after", "ship"],
+    ),
+    "undo": (in_finally_of(lambda ctx: charge()), ["charge", "ship"]),
+    "key": (before_raising(pay_out), ["pay", "ship"]),
+    "nested key": (before_raising(settle), ["pay", "ship"]),
+    "bug": (after_bug(charge), ["charge"]),
+    "loop": (collects_errors, ["post", "mail post", "ship", "mail ship", "ship", "mail ship"]),
 }
 
 
-@pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize("name", UNSAFE)
-def test_job_stays_frozen_if_later_calls_may_have_acted_on_the_failure(name, is_child):
-    child = deploy(UNSAFE[name], "programs.middle")
-    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else UNSAFE[name]))
-    before = list(done)
-    assert Job.objects.auto_frozen().get().errors[-1]["needs_review"] is True
-    state = "awaiting" if is_child and name in ("undo", "compensation") else "paused"  # The child is frozen.
-    assert (repair(handle), done, "refund" in done) == (state, before, False)
+@pytest.mark.parametrize("name", LATER_CALLS)
+def test_only_a_retry_by_id_passes_over_the_later_calls(name):
+    shape, expected = LATER_CALLS[name]
+    handle = run(paid(shape))
+    down.clear()
+    assert (accidents.unfreeze(handle), len(handle.job.errors)) == ("paused", 1)
+    assert (rerun(handle), done) == ("succeeded", ["start", *expected, "end"])
 
 
-@pytest.mark.parametrize(("call", "needs_review"), [(pay_out, False), (settle, False), (charge, True)])
-def test_bug_needs_review_if_its_handler_has_called_a_step_with_an_undo(call, needs_review):
-    entry = run(paid(after_bug(call))).job.errors[-1]
-    assert (entry["handler_step"].split(", ")[0], entry.get("needs_review", False)) == (
-        call.__name__,
-        needs_review,
-    )
+def test_retry_of_a_parent_is_refused_if_the_handler_of_its_child_started_a_job():
+    child = deploy(in_finally_of(lambda ctx: ctx.call(later, "after")), "programs.middle")
+    handle = run(paid(lambda ctx: ctx.call(child)))
+    assert (handle.retry().code, repair(handle), done) == ("undone", "paused", ["start", "after"])
 
 
-def test_key_that_an_earlier_release_recorded_needs_review(monkeypatch):
-    wrap = Header.wrap
-    monkeypatch.setattr(Header, "wrap", lambda self, value: wrap(replace(self, has_read_key=None), value))
-    handle = run(paid(UNSAFE["key"]))
-    assert (repair(handle), done) == ("paused", ["start", "pay"])
-
-
-def test_code_that_handles_the_failure_finishes_a_job_that_needs_review():
+def test_code_that_handles_the_failure_finishes_the_job_once_it_is_unfrozen():
     def skips_failure(ctx):
         with contextlib.suppress(KeyError):
             ctx.step("optional", lambda: {}["missing"])
@@ -300,13 +284,13 @@ def test_code_that_handles_the_failure_finishes_a_job_that_needs_review():
             pay_out()
             ship()
 
-    handle = run(paid(lambda ctx: (skips_failure(ctx), UNSAFE["key"](ctx))))
+    handle = run(paid(lambda ctx: (skips_failure(ctx), before_raising(pay_out)(ctx))))
     deploy(paid(handles))
-    assert (repair(handle), done) == ("succeeded", ["start", "pay", "ship", "end"])
+    down.clear()
+    assert (resume(handle), done) == ("succeeded", ["start", "pay", "ship", "end"])
 
 
-@pytest.mark.parametrize("is_child", [False, True])
-def test_fixed_bug_does_not_deliver_ahead_of_the_refund_that_followed_it(is_child):
+def test_fixed_bug_does_not_deliver_ahead_of_the_refund_that_followed_it():
     def shape(ctx):
         try:
             {}["missing"] if down else None
@@ -314,20 +298,16 @@ def test_fixed_bug_does_not_deliver_ahead_of_the_refund_that_followed_it(is_chil
         finally:
             ctx.call(later, "after") if down else None
 
-    def repaired(ctx):
-        ctx.call(later, "after") if next_call_was(later) else ship()
-
-    child = deploy(shape, "programs.middle")
-    handle = run(paid((lambda ctx: ctx.call(child)) if is_child else shape))
-    with pytest.raises(StepMismatch, match="which an earlier run made after an error"):
-        repair(handle)
-    assert done == ["start", "after"]
-    deploy(repaired, "programs.middle") if is_child else deploy(paid(repaired))
-    assert (unfreeze(handle), done) == ("succeeded", ["start", "after", "end"])
+    handle = run(paid(shape))
+    down.clear()
+    assert (resume(handle), done) == ("paused", ["start", "after"])
+    handle.cancel()
+    drain(with_scheduled=True)
+    assert done == ["start", "after", "refund"]
 
 
-def test_fork_finishes_a_job_that_unfreezing_does_not():
-    handle = run(paid(UNSAFE["key"]))
+def test_fork_finishes_the_job_too():
+    handle = run(paid(before_raising(pay_out)))
     down.clear()
     fork = handle.fork("ship#2", replace=True)
     drain(with_scheduled=True)

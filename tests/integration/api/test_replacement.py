@@ -92,7 +92,7 @@ def test_replaced_job_cannot_go_on(clock):
     original = start(trip)
     row, history = prepare_fork(original.id, "book#1", None, force=False, replace=True)
     original.fork(replace=True)
-    assert not original.retry(force=True).done
+    assert not original.retry().done
     with pytest.raises(InvalidInput, match="has been replaced"):
         original.fork()
     with pytest.raises(InvalidInput, match="has been replaced"):

@@ -1,11 +1,8 @@
 """A ``RetryAfter`` that follows a handler's step is like any other error that the handler raises."""
 
-import pytest
-
 from django_belay.exceptions import RetryAfter
-from django_belay.testing import drain
 from tests.integration.api import accidents, programs
-from tests.integration.api.accidents import charge, down, run, ship
+from tests.integration.api.accidents import charge, down, rerun, run, ship
 from tests.integration.api.programs import do, done
 
 clock, outage = programs.clock, accidents.outage
@@ -17,21 +14,30 @@ def send():
     done.append("ship")
 
 
-@pytest.mark.parametrize(
-    "work", [lambda ctx: ship(), lambda ctx: ctx.step("ship", send)], ids=["step", "ctx.step"]
-)
-def test_job_is_frozen_and_an_unfreeze_runs_the_failed_call(work):
-    def buy(ctx):
+def buy(work):
+    def order():
         charge()
         try:
-            work(ctx)
+            work()
         except ConnectionError:
             do("delayed")
             raise RetryAfter(60)  # noqa: B904 - the error has only a context
 
-    handle = run(buy)
+    return order
+
+
+def test_it_is_final_if_the_handled_error_has_no_record():
+    handle = run(buy(send))
     assert [entry.get("handler_step") for entry in handle.job.errors] == ["do"]
     down.clear()
-    handle.unfreeze()
-    drain(with_scheduled=True)
-    assert (handle.refresh().state, done) == ("succeeded", ["charge", "delayed", "ship"])
+    assert (rerun(handle), done) == ("succeeded", ["charge", "delayed", "ship"])
+
+
+def test_otherwise_each_retry_returns_to_the_handler():
+    handle = run(buy(ship))
+    assert (handle.state, done, handle.job.errors[-1]["fallback_step"]) == (
+        "paused",
+        ["charge", "delayed"],
+        "do",
+    )
+    assert len(handle.job.errors) > 1

@@ -16,6 +16,7 @@ from tests.integration.api.accidents import (
     charge,
     down,
     refund,
+    rerun,
     resume,
     run,
     ship,
@@ -32,7 +33,6 @@ from tests.integration.api.recorded_accidents import (
     nested,
     paid,
     parks,
-    replaces_error,
     waits_for_child,
 )
 
@@ -77,17 +77,14 @@ async def handles_in_task(ctx):
 SHAPES = {
     "except": handles(),
     "key": handles(lambda ctx: notify()),
-    "other error": handles(error=RuntimeError),
+    "other error": handles(work=ships_without_step, error=RuntimeError),
     "no step": handles(work=ships_without_step),
     "ctx.step": handles(work=lambda ctx: ctx.step("ship", lambda: ships_without_step(ctx))),
-    "ctx.step, other error": handles(
-        work=lambda ctx: ctx.step("ship", lambda: ships_without_step(ctx)), error=RuntimeError
-    ),
     "child": handles(work=lambda ctx: ctx.call(deploy(lambda: ship(), "programs.child"))),
     **{
         shape.__name__: shape
         for shape in (
-            in_finally, in_with, in_manager, nested, parks, names_step, replaces_error, waits_for_child,
+            in_finally, in_with, in_manager, nested, parks, names_step, waits_for_child,
             handles_group, handles_in_task,
         )
     },
@@ -107,10 +104,10 @@ def test_job_whose_handler_called_a_step_is_frozen_until_it_is_resumed_by_its_id
     assert (handle.state, done, len(handle.job.errors)) == ("paused", ["start", "after"], 1)
     assert handle.job.errors[-1]["handler_step"].split(", ")[0] in ("do", "ado", "notify", "after")
     assert (unfreeze(handle), len(handle.job.errors)) == ("paused", 1)  # A group action skips it.
-    assert (resume(handle), done) == ("paused", ["start", "after"])
+    assert (rerun(handle), done) == ("paused", ["start", "after"])
     assert "handler_step" in handle.job.errors[-1]
     down.clear()
-    assert (resume(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert (rerun(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
     assert client.replay(handle.id).agrees
 
 
@@ -138,11 +135,11 @@ def test_cancelling_runs_the_handler_of_the_cancellation():
     assert sorted(done) == ["after", "refund", "release", "start"]
 
 
-@pytest.mark.parametrize("name", ["except", "other error", "nested", "child", "handles_group"])
+@pytest.mark.parametrize("name", ["except", "nested", "child", "handles_group"])
 def test_resumed_job_survives_a_crash_at_every_call(name):
     handle = run(paid(SHAPES[name]))
     down.clear()
-    handle.unfreeze()
+    handle.retry()
     drain(with_scheduled=True, interrupt=True)
     assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
 
@@ -157,7 +154,7 @@ def test_failed_call_keeps_its_idempotency_key():
     keys = []
     handle = run(paid(handles(work=lambda ctx: pay_out())))
     down.clear()
-    assert (resume(handle), keys) == ("succeeded", [keys[0]] * 4)
+    assert (rerun(handle), keys) == ("succeeded", [keys[0]] * 4)
 
 
 def test_every_step_of_the_handler_is_named():
@@ -177,7 +174,7 @@ def mail():
 def test_step_of_a_handler_may_enqueue():
     handle = run(paid(handles(lambda ctx: mail())))
     down.clear()
-    assert (resume(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert (rerun(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
 
 
 def withdraws(ctx):
@@ -186,11 +183,11 @@ def withdraws(ctx):
 
 
 @pytest.mark.parametrize("call", [withdraws, lambda ctx: ctx.call(later, "after")])
-def test_handler_that_withdraws_an_undo_or_starts_a_child_needs_review(call):
+def test_handler_that_withdraws_an_undo_or_starts_a_child_cannot_be_rerun(call):
     handle = run(paid(lambda ctx: (charge(), handles(call)(ctx))))
-    assert handle.job.errors[-1]["needs_review"] is True
+    assert handle.job.errors[-1]["no_rerun"] is True
     down.clear()
-    assert (resume(handle), done) == ("paused", ["start", "charge", "after"])
+    assert (rerun(handle), done) == ("paused", ["start", "charge", "after"])
 
 
 def test_refund_by_hand_that_withdraws_the_undo_is_not_repeated():
@@ -270,7 +267,7 @@ def test_crash_before_the_ack_freezes_a_job_whose_error_has_no_record(clock, mon
     drain(with_scheduled=True)
     assert (handle.refresh().state, done) == ("paused", ["start", "after"])
     assert handle.job.errors[-1]["handler_step"] == "do"
-    assert (resume(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert (rerun(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
 
 
 @pytest.mark.parametrize(

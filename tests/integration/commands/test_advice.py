@@ -41,7 +41,7 @@ def test_both_ways_after_compensations(choice, rest):
     handle = give_up(order)
     for part in "it ran do.", "Choose one", "If do undid nothing", "If do undid earlier work", "- step do#1":
         assert part in show(handle.id)
-    assert handle.retry(force=True).code == "undone"
+    assert handle.retry().code == "undone"
     assert (follow(handle.id, choice), done) == ("succeeded", ["charge", "mark", *rest])
 
 
@@ -95,7 +95,7 @@ def test_unsafe_continuation_is_rejected(reason):
     drain()
     if reason == "was erased":
         handle.erase_payload()
-    assert reason in handle.retry(after_compensations=True, force=True).reason
+    assert reason in handle.retry(after_compensations=True).reason
     assert "belay_jobs retry" not in show(handle.id)
 
 
@@ -133,8 +133,11 @@ def test_page_offers_the_retries_that_are_accepted(send, is_compensated):
     handle = give_up(main)
     wait_for_index()
     facts = JobFacts.of_row(client.get(handle.id).job, with_payloads=False)
-    offered = [has_effect(facts, name) for name in ("retry", "retry_force", "retry_compensated")]
-    accepted = [handle.retry(force=n > 0, after_compensations=n > 1).done for n in range(3)]
+    offered = [
+        has_effect(facts, "retry") or has_effect(facts, "rerun"),
+        has_effect(facts, "retry_compensated"),
+    ]
+    accepted = [handle.retry().done, handle.retry(after_compensations=True).done]
     assert offered == accepted
 
 

@@ -232,13 +232,13 @@ def test_command_checks_the_user_before_serving(arguments: str, message: str) ->
         call_command("belay_mcp", *arguments.split())
 
 
-def test_forced_retry() -> None:
+def test_only_a_retry_of_one_job_passes_over_its_handler() -> None:
     create_user("view_job", "retry_job")
     jobs.echo.enqueue(1)
     job_id = run(Failed(error=ERROR)).id
     storage().put_step(job_id, NewStep(name=UNDONE, value=b"null"), now=datetime.now(UTC))
-    assert "force" in call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"]
-    call("retry_jobs", job_ids=[job_id], force=True)
+    assert "by its ID" in str(call("retry_jobs", job_ids=[job_id, job_id + 1]))
+    call("retry_jobs", job_ids=[job_id])
     assert client.get(job_id).state == "ready"
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Step
-from django_belay.engine.endings.decision import Ending, Resumption, Rules, decide
+from django_belay.engine.endings.decision import Ending, Rules, decide
 from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Halt
 from django_belay.exceptions import (
@@ -25,11 +25,12 @@ from django_belay.exceptions import (
 )
 from django_belay.records.cleanup import COMPENSATING, UNDONE
 from django_belay.records.compensations import COMPENSATION
+from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import UNFROZEN
 from django_belay.registry import JobOptions
 from tests.unit.engine.factories import NOW, make_job
 
-FLAGS = {"accident", "decision", "handler_step", "needs_review"}
+FLAGS = {"accident", "decision", "handler_step", "fallback_step", "no_rerun"}
 PAID = {f"{COMPENSATION}refund()#1": {}}
 EXPIRED = {"error": "lease_expired"}
 
@@ -75,10 +76,8 @@ def row(expected, ending, *, records=PAID, attempt=1, job=None, rules=None, **op
 
 RESUMED = {"records": {**PAID, f"{UNFROZEN}0": None}, "attempt": 3}
 CHILD = {"job": {"parent_id": 7}, "records": {}}
-RECORDED = Ending(OSError(), is_recorded=True)
-GROUP = ExceptionGroup("tasks", [OSError(), KeyError()])
-RECORDED_GROUP = Ending(GROUP, is_recorded=True)
-HANDLED = RECORDED._replace(handler_steps=["refund#3"])
+HANDLED = Ending(OSError(), handled=HandledError(calls=["refund#3"]))
+FALLBACK = Ending(OSError(), fallback_steps=["remind#3"])
 ENGINE_ERROR = Ending(failure={"error": "the engine failed"}, is_engine_error=True)
 
 TABLE = {
@@ -98,7 +97,7 @@ TABLE = {
     "give_up_on": row("Failed", OSError(), give_up_on=(OSError,)),
     "retry_on": row("Frozen accident", NameError(), retry_on=(OSError,)),
     "signal timeout": row("Failed", SignalTimeout()),
-    "handler has decided": row("Failed", RECORDED, records={**PAID, UNDONE: {"calls": []}}),
+    "handler has decided": row("Failed handler_step", HANDLED, records={**PAID, UNDONE: {"calls": []}}),
     "child has decided": row("Failed", child_failure(decision=True)),
     "decision of a child": row("Failed decision", Fail("no"), **CHILD),
     "last attempt": row("Frozen accident", OSError(), attempt=3),
@@ -108,13 +107,14 @@ TABLE = {
     "engine error": row("Retried", ENGINE_ERROR, give_up_on=(Exception,)),
     "last engine error": row("Frozen accident", ENGINE_ERROR, attempt=3, give_up_on=(Exception,)),
     "resumed, engine error": row("Retried", ENGINE_ERROR, **RESUMED),
-    "recorded error": row("Frozen accident", RECORDED),
-    "recorded error, replaced": row("Retried", RECORDED.with_error(KeyError())),
-    "recorded group, split": row("Frozen accident", RECORDED_GROUP.with_error(GROUP.subgroup(OSError))),
-    "recorded group, wrapped": row("Retried", RECORDED_GROUP.with_error(ExceptionGroup("outer", [GROUP]))),
-    "review": row("Frozen accident needs_review", RECORDED._replace(resumption=Resumption.AFTER_REVIEW)),
+    "fallback": row("Retried", FALLBACK),
+    "fallback, last attempt": row("Frozen accident fallback_step", FALLBACK, attempt=3),
+    "no rerun": row(
+        "Frozen accident handler_step no_rerun", HANDLED._replace(handled=HandledError(can_force=False))
+    ),
+    "child's refusal": row("Frozen accident no_rerun", child_failure(no_rerun=True)),
     "child's accident": row("Frozen accident", child_failure()),
-    "child's review": row("Frozen accident needs_review", child_failure(needs_review=True)),
+    "child's review by 1.5": row("Frozen accident no_rerun", child_failure(needs_review=True)),
     "accident of a child": row("Failed", OSError(), attempt=3, **CHILD),
     "nothing to undo": row("Failed", OSError(), attempt=3, records={}),
     "already undone": row("Failed", OSError(), attempt=3, records={**PAID, COMPENSATING: None}),
@@ -122,7 +122,7 @@ TABLE = {
     "option off": row("Failed", OSError(), attempt=3, rules={"freezes_accidents": False}),
     "resumed": row("Retried", OSError(), **RESUMED),
     "resumed, expired lease": row("Retried", Ending(failure=EXPIRED), **RESUMED),
-    "resumed, recorded error": row("Frozen accident", RECORDED, **RESUMED),
+    "resumed, handler": row("Frozen accident handler_step", HANDLED, **RESUMED),
     "handler": row("Frozen accident handler_step", HANDLED),
     "handler, replaced": row("Frozen accident handler_step", HANDLED.with_error(KeyError())),
     "handler, give_up_on": row("Failed handler_step", HANDLED, give_up_on=(OSError,)),

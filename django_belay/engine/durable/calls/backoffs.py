@@ -122,7 +122,7 @@ class Backoffs:
             or not self._steps.has_history
         ):
             return ending
-        is_free = not (ending.is_recorded or ending.handler_steps) and self._is_free(error)
+        is_free = ending.handled is None and self._is_free(error)
         return ending._replace(has_advanced=self._has_advanced_since_failure(), is_retry_free=is_free)
 
     def end(self, ending: Ending, parked_on: Sequence[Wait[object]]) -> None:

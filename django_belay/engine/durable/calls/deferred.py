@@ -77,11 +77,14 @@ class DeferredRecords:
     """The records of one run that are not written yet.
 
     Attributes:
-        caught: Those that the job has moved past. Once one is written, its exception is added to ``failures``.
+        caught: Those that the job has moved past.
+        failures: The exceptions whose records are written, so that every later run gets them too.
     """
 
-    def __init__(self, run: Run, steps: Steps, root: CallSequence, failures: ErrorSet) -> None:
-        self._run, self._steps, self._root, self._failures = run, steps, root, failures
+    def __init__(self, run: Run, steps: Steps, root: CallSequence) -> None:
+        self._run, self._steps, self._root = run, steps, root
+        self.failures = ErrorSet()
+        self._kept: set[DeferredRecord] = set()
         self._lock = threading.RLock()
         self._held: dict[DeferredRecord, None] = {}
         self.caught: list[DeferredRecord] = []
@@ -119,15 +122,40 @@ class DeferredRecords:
         """Discard the deferred records inside a step whose function has ended."""
         for record in self._held.copy():
             if parent in record.sequence.parents:
+                if record in self._kept:
+                    self._mark_caught(record)
                 self._held.pop(record, None)
 
-    def add_marker(self, name: str) -> None:
-        """Have a record without a value written before the job's next call."""
+    def add_marker(self, name: str, header: Header | None = None, value: Any = None) -> None:
+        """Have a record written before the job's next call."""
         self.caught.append(
             DeferredRecord(
-                name=name, error=None, header=Header(), value=None, sequence=self._root, other_tasks=()
+                name=name,
+                error=None,
+                header=header or Header(),
+                value=value,
+                sequence=self._root,
+                other_tasks=(),
             )
         )
+
+    def is_caught(self, name: str) -> bool:
+        return any(record.name == name for record in list(self.caught))
+
+    def has_failure(self, error: BaseException) -> bool:
+        """Return whether an exception has a record, or gets one if its handler makes a call."""
+        return any(one.error is error for one in (*self._held, *self.caught)) or error in self.failures
+
+    def keep(self, record: DeferredRecord) -> None:
+        """Have a record written even if the job or the step fails before its next call."""
+        self._kept.add(record)
+
+    def record_kept(self) -> None:
+        """Write those records, now that the job has failed. This blocks."""
+        if self._kept:
+            for record in [one for one in self._held if one in self._kept]:
+                self._mark_caught(record)
+            self.record_caught()
 
     def mark_passed(self) -> None:
         """Mark the records that the caller moves past by making a durable call."""
@@ -175,7 +203,7 @@ class DeferredRecords:
                     self._steps.record(record.name, record.header.wrap(record.value))
                     error = self.caught.pop(0).error
                     if error is not None:
-                        self._failures.add(error)
+                        self.failures.add(error)
                 if finished := {task for task in observers if isinstance(task, asyncio.Task) and task.done()}:
                     self._root.release_finished(finished - {one.sequence.owner for one in list(self._held)})
 
@@ -186,4 +214,4 @@ class DeferredRecords:
 
     def close(self) -> None:
         """Forget the records, whose exceptions refer to the run."""
-        self._held, self.caught = {}, []
+        self._held, self.caught, self._kept = {}, [], set()

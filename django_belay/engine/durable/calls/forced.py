@@ -1,9 +1,7 @@
-"""Number the calls of a job that was continued with ``retry(force=True)``.
+"""Number the calls of a job whose failed call a person has run again.
 
-The calls of its exception handler keep their numbers, so that new calls get other names and idempotency keys. They are
-replayed only if a handler makes them again, so a second failure does not repeat a refund.
-
-The calls that followed an accident are passed over in the same way, but any equal call replays them.
+The calls that followed its error keep their numbers, so that new calls get other names and idempotency keys. An equal call
+replays one, so a second failure does not repeat a refund. After a forced retry by 1.5 or earlier, only a handler's does.
 """
 
 from __future__ import annotations

@@ -8,16 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice, takewhile
+from typing import TYPE_CHECKING
 
 from django_belay._compat.call_sites import FrameSnapshot, Origin
 from django_belay.contract.job import JSON, Job, NewJob, Step
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
+from django_belay.engine.durable.calls import earlier
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.options import MetaSource
 from django_belay.records.arguments import without_details
+from django_belay.records.legacy import has_needed_review
 from django_belay.records.reserved import AWAIT, LOCALE_KEY, SCHEMA_KEY, UNIDENTIFIED_KEY
 from django_belay.records.step_history import read_value, without_until
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.matching import Calls
 
 
 def may_own_unlinked_records(sequence: CallSequence) -> bool:
@@ -65,3 +71,10 @@ def find_origin(recorded: JSON, stack: Sequence[FrameSnapshot]) -> Origin:
         if old_position != f"{line - code.co_firstlineno}:{column}":
             return "another call"
     return "this call"
+
+
+def find_call_under_review(calls: Calls, job: Job, sequence: CallSequence) -> str | None:
+    """Return a call that the run has yet to reach, if 1.5 stopped the job without a record of its handler."""
+    if sequence.parents or not has_needed_review(job) or not earlier.is_alone(calls):
+        return None
+    return calls.steps.earlier_calls.find_unreached()

@@ -5,34 +5,39 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import asdict
 
+from django_belay.engine.caller.current import find_caller
 from django_belay.engine.caller.sequences import CallSequence, get_sequence
 from django_belay.engine.durable.arguments.state import ArgumentState
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.backoffs import Backoffs
 from django_belay.engine.durable.calls.deferred import DeferredRecords
+from django_belay.engine.durable.calls.handlers import Entrance, HandlerMissed, Handlers
 from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.numbering import Numbering
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
-from django_belay.engine.durable.cleanup.handlers import HandledErrors
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.suspension import BranchBlocked
-from django_belay.engine.durable.tasks import get_path
+from django_belay.engine.durable.tasks import find_sequence, get_path
 from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
-from django_belay.records.cleanup import UNDONE
+from django_belay.exceptions import Cancel, Fail, Interrupt, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.compensations import without_repeats
-from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import GAP, PATCH
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
 #: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
 called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
+
+
+class Refused(Interrupt):
+    """Unwinds the job from a call that may repeat its work, or build on undone work. The run then ends with its ``stop``.
+
+    An ``except Exception`` block would get that error, and could pay by other means or request a refund.
+    """
 
 
 class SimulatedCrash(Snooze):
@@ -83,8 +88,8 @@ class Calls:
         self.root = root
         self._stop: BaseException | None = None
         self.refused: set[str] = set()
-        self.handled = HandledErrors()
-        self.deferred = DeferredRecords(run, steps, root, self.handled.failures)
+        self.deferred = DeferredRecords(run, steps, root)
+        self.handlers = Handlers(steps, self.deferred, may_record=self.cleanup.may_stop)
         self.begun = 0
         self.repeats: path_checks.Repeats | None = None
         self.pool_calls: set[object] = set()
@@ -242,9 +247,31 @@ class Calls:
             raise self._stop
         self.steps.divergences.check()
 
-    def record_undone(self, handled: HandledError) -> None:
-        """Record that no retry may continue the job, because of the calls that followed its error. This blocks."""
-        self.cleanup.mark(UNDONE, asdict(handled))
+    def note_call(self, name: str) -> None:
+        """Note a ``ctx.step()`` call or a spawn that is about to begin, in case a handler makes it."""
+        if self._stop is not None:
+            return
+        caller = (
+            None if self.sequence is not self.root else find_caller()
+        )  # A pool thread may not have joined.
+        sequence = find_sequence(caller[1] if caller and caller[1].submitted_at else self.sequence)
+        if handlers := self.handlers.find(sequence):
+            self.handlers.note_call(name, sequence, handlers)
+        elif self.steps.has_history and self.history.loaded:
+            self.check_handler(self.handlers.find_missed(sequence, name))
+
+    def miss_handler(self, entrance: Entrance | None) -> HandlerMissed | None:
+        """Stop the run if it has missed a handler, unless it is being cancelled. Return the error that ends it."""
+        if entrance is None or self.cleanup.is_requested:
+            return None
+        error = HandlerMissed.create(self._run.job.id, entrance.call)
+        self.refused.update(["", *self.sequence.parents])
+        self.request_stop(error)
+        return error
+
+    def check_handler(self, missed: Entrance | None) -> None:
+        if self.miss_handler(missed):
+            raise Refused
 
     def restart(self, parent: str) -> None:
         """Prepare to call a step's function again in this run, so that it repeats its calls."""

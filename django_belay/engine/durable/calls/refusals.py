@@ -9,7 +9,7 @@ The step history matches a call only with the record at its own position, so it 
 
 Both rules consider only the sequences that the new call holds up, because any other may still reach its own calls.
 
-``check_guards()`` also keeps a job that has needed review on its recorded path. See ``durable.failures``.
+Both also stop a run that has not returned to a handler that called a step. See ``handlers``.
 """
 
 from __future__ import annotations
@@ -17,23 +17,15 @@ from __future__ import annotations
 from typing import NoReturn
 
 from django_belay.engine.caller.sequences import CallSequence, get_caller
-from django_belay.engine.durable.calls import earlier, path_checks
-from django_belay.engine.durable.calls.matching import Calls
+from django_belay.engine.durable.calls import earlier, legacy, path_checks
+from django_belay.engine.durable.calls.matching import Calls, Refused
 from django_belay.engine.durable.history.earlier_calls import EarlierCall, Kind, get_head, is_ahead
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.engine.run import Run
-from django_belay.exceptions import ConfigurationError, Interrupt, StepMismatch
-from django_belay.records import unfreezing
+from django_belay.exceptions import ConfigurationError, StepMismatch
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import CLEANUP, STARTED
 from django_belay.records.step_history import CallName, join_path, read_header
-
-
-class Refused(Interrupt):
-    """Unwinds the job from a call that may repeat its work. The run then ends with a ``StepMismatch``.
-
-    An ``except Exception`` block would get that error, and could pay by other means or request a refund.
-    """
 
 
 def check_refused(calls: Calls, step: str | None = None) -> None:
@@ -59,6 +51,7 @@ class Refusals:
         sequence = find_sequence(self._calls.sequence)
         if not is_caller(sequence):
             return
+        self._calls.check_handler(self._calls.handlers.find_missed(sequence))
         if is_child:
             self.check_guards(f"made {description}", sequence, get_caller())
         unanswered = self.find_unanswered(sequence, get_caller())
@@ -69,11 +62,15 @@ class Refusals:
         self, action: str, sequence: CallSequence, runner: object, *, is_named: bool = False
     ) -> None:
         """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
-        # A ctx.step() that has failed runs in every replay.
-        if not is_named and unfreezing.has_needed_review(self._run.job):
-            self._check_reviewed(action, sequence)
+        self._calls.check_handler(self._calls.handlers.find_missed(sequence))
         if self._is_exempt():
             return
+        if not is_named and (later := legacy.find_call_under_review(self._calls, self._run.job, sequence)):
+            self._refuse(
+                f"{action} without reaching {later!r}, which an earlier run made after an error.",
+                "Check what that call did. To continue, use next_call_was() to let this job make it first.",
+                sequence.parents,
+            )
         for guard in self._earlier.ahead(Kind.GUARD):
             if guard.order < self._history.forced_at:  # The job need not return to the guards in its handler.
                 continue
@@ -87,17 +84,6 @@ class Refusals:
                     "the call is new, guard it with patched() too.",
                     sequence.parents,
                 )
-
-    def _check_reviewed(self, action: str, sequence: CallSequence) -> None:
-        """Refuse a new call ahead of the calls that followed an accident, such as a delivery ahead of a refund."""
-        if sequence.parents or self._is_exempt() or not earlier.is_alone(self._calls):
-            return
-        if call := self._earlier.find_unreached():
-            self._refuse(
-                f"{action} without reaching {call!r}, which an earlier run made after an error.",
-                "Check what that call did. To continue, use next_call_was() to let this job make it first.",
-                sequence.parents,
-            )
 
     def _find_guarded(self, guard: EarlierCall, sequence: CallSequence, runner: object) -> str | None:
         """Return a child job or a signal wait that the caller has not reached, and that follows a marker.

@@ -122,6 +122,8 @@ class SideEffects:
             if path_checks.is_concurrent(self._calls) or not self._is_past(call):
                 break
         index = self._results[f"{call}:0"][1]
+        if call in self.saved:
+            self._calls.handlers.note_enqueue(self._names[index], self._calls.sequence)
         entry = self._unmatched.get(index) or self._replaced.get(index)
         if entry:
             _, unrepeated_calls = entry
@@ -205,6 +207,8 @@ class SideEffects:
                             EFFECTS + Real.uuid4().hex, header, value, error, sequence
                         )
                     self._record = record
+                    if is_send and calls.handlers.note_enqueue(record.name, sequence):
+                        calls.deferred.keep(record)
                     record.value[f"{call}:{number}"] = result
                     if is_send and number == 0:
                         record.value["sends"][1][call] = saved

@@ -53,7 +53,7 @@ class ChildCall:
             self._name = self._take_name()
         spawn = SPAWN + calls.numbering.qualify(self._name)
         forced.warn_if_skipped(calls.history, job_run.job, spawn)
-        calls.handled.note_call(spawn)
+        calls.note_call(spawn)
 
     def _take_name(self) -> str:
         calls, job = self._job_run.calls, self._job

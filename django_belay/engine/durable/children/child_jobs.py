@@ -59,13 +59,13 @@ class ChildJobs:
         check_step_name(name)
         input_list, originals = _collect(inputs)
         kind = resolve_child(job, self._services.registry)[0]
+        name = self._calls.numbering.qualify(name)
+        step_name = names.spawn_step(name)
+        self._calls.note_call(step_name)
         with self._calls.durable(), self._run.engine():
-            name = self._calls.numbering.qualify(name)
-            step_name = names.spawn_step(name)
             if input_list and self._is_new(name):
                 self.check_new(f"a spawn of {kind}")
             self._calls.numbering.link(step_name)
-            self._calls.handled.note_call(step_name)
             identities = self._identify(job, input_list)
             if originals and not self._run.is_first:  # Releases before 1.5 made no copies.
                 identities += self._identify(job, originals)

@@ -219,7 +219,7 @@ class ChildrenWait(Wait[list[JSON]]):
             for number, part in enumerate(_split_failures(outcomes), 1):
                 self._calls.deferred.add(f"{self._failures}:{number}", self._header, part, error)
         elif error is not None:
-            self._calls.handled.failures.add(error)
+            self._calls.deferred.failures.add(error)
         if error is None:
             return results
         try:

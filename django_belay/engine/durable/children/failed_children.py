@@ -16,7 +16,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.endings.accidents import has_ended_by_decision
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import JobNotFound
-from django_belay.records import handled_error, unfreezing
+from django_belay.records import legacy, unfreezing
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.reserved import CHILD_FAILURES, CHILDREN_RETRIED
 from django_belay.records.step_history import read_value
@@ -25,13 +25,15 @@ from django_belay.storage.base.continuations import get_latest
 
 
 def note_unfreeze(job_run: DurableRun) -> None:
-    """If the job has just been unfrozen, record that in its history and in those of its ancestors. This blocks."""
+    """If a person has just resumed the job, record that. After an unfreeze, so do its ancestors. This blocks."""
     job, steps = job_run.run.job, job_run.steps
     freezes = job_run.run.definition.options.freeze_on_error
-    if unfreezing.has_accident(job) or (freezes and unfreezing.has_mismatch(job)):
+    is_unfrozen = unfreezing.has_accident(job) or (freezes and unfreezing.has_mismatch(job))
+    if is_unfrozen or (unfreezing.get_handler_step(job.errors) and not steps.is_read_only):
         record = unfreezing.name_record(job)
         if not steps.find(record):
-            steps.retry(partial(_note_in_ancestors, job_run))
+            if is_unfrozen:
+                steps.retry(partial(_note_in_ancestors, job_run))
             steps.record(record, None)
 
 
@@ -62,8 +64,8 @@ def retry_failed(job_run: DurableRun, spawns: Sequence[str], outcomes: Mapping[i
     # The job has acted on these failures, perhaps by doing the same work in another way.
     handled = [records[name] for name in steps.names() if name.startswith(CHILD_FAILURES)]
     failed -= {fields["job_id"] for step in handled for fields in read_value(step)}
-    # A handler's step may have undone the child's work. Only a job whose own error names one was unfrozen knowingly.
-    if unfreezing.get_handler_step(job_run.run.job.errors) is None:
+    # A handler's step may have undone the child's work, so only a retry by ID runs its failed call again.
+    if not unfreezing.is_rerun(job_run.run.job, records):
         failed = {pk for pk in failed if unfreezing.get_handler_step(outcomes[pk].errors) is None}
     has_retried = False
     for spawn in spawns:
@@ -92,7 +94,9 @@ def _retry(job_run: DurableRun, job_id: int) -> None:
         if child.state != "failed":
             return
         _put_record(job_run, child)
-        force = handled_error.is_accident(storage.find_step(child.id, UNDONE))
+        force = unfreezing.get_handler_step(child.errors) is not None or legacy.may_force_child(
+            storage.find_step(child.id, UNDONE)
+        )
         [result] = writes.control(storage, Retry(force=force), [child.id], now)
         if result.state == "failed":
             message = "Job %s (%s) was unfrozen, but could not retry its child job %s: %s"

@@ -64,7 +64,7 @@ from django_belay.engine.durable.history.missed_undos import replace_missed_undo
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.suspension import Wait
 from django_belay.engine.durable.tasks import find_owners, find_sequence
-from django_belay.engine.run import CancelStage, Interrupted, Run
+from django_belay.engine.run import CancelStage, Halt, Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.records import replacement
@@ -85,7 +85,7 @@ from django_belay.records.compensations import DECLARED, BlockResult, read_block
 from django_belay.records.handled_error import RETRY_HINT, find_due_freeze, find_handled_error
 from django_belay.records.reserved import CLEANUP, STOPPED, UNDO
 from django_belay.records.step_history import Header, read_value
-from django_belay.records.unfreezing import has_accident
+from django_belay.records.unfreezing import has_lost_lease
 from django_belay.storage.base import NewStep
 
 # Whether the code that began the current durable call was handling the cancellation. Threads inherit this.
@@ -133,6 +133,11 @@ class Cleanup:
         return self._past.reason or self._run.cancel_reason
 
     @property
+    def may_stop(self) -> bool:
+        """Whether a handler's calls can stop the job. An extension decides on its own retries."""
+        return self._may_mark and not self._run.definition.extension
+
+    @property
     def is_requested(self) -> bool:
         """Whether the job's code is to get ``Cancel``, or has got it."""
         return self.is_cleanup_job or self._steps.is_cancel_requested
@@ -165,9 +170,10 @@ class Cleanup:
             assert handled is not None
             advice = handled.advise(self.job.id, records.values())
             raise Fail(f"The job's exception handler {handled.action}. {advice} {RETRY_HINT}")
-        has_died = self._may_mark and self.job.errors and not has_accident(self.job)
+        has_died = self._may_mark and has_lost_lease(self.job)
         if has_died and find_due_freeze(self.job.id, records.values()):  # This error freezes it instead.
-            raise Fail("Its worker stopped after an exception handler had called a step and raised an error.")
+            problem = "Its worker stopped after an exception handler had called a step and raised an error."
+            raise Halt(problem, problem)
         self._steps.defers_cancel = NEEDED in records
         if DECLARED in records:
             self._steps.defers_cancel |= any(name.startswith(UNDO) for name in records)
@@ -261,7 +267,7 @@ class Cleanup:
 
     def mark(self, name: str, value: JSON = None) -> None:
         """Record a marker, unless it exists or the run writes none. This blocks."""
-        if self._may_mark and not self._run.definition.extension:  # An extension decides on its own retries.
+        if self.may_stop:
             with self._run.engine():
                 self._record(name, value)
 

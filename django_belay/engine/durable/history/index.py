@@ -68,7 +68,7 @@ class History:
         bypassed: The calls and records of the exception handlers that a forced retry passes over.
         optional: The records from the start of such a handler to the retry, which no run has to reach.
         forced_at: The index of the last forced retry's marker, or -1.
-        reusable: The bypassed ones that followed an accident. They are replayed wherever the job makes them again.
+        reusable: The bypassed ones that are replayed wherever the job makes them again. Only old markers have others.
         stored_names: The records that must be stored under another name. See ``Reopened``.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
@@ -127,7 +127,7 @@ class History:
         records = self._list_records(handled.calls)
         start = next((i for i, name in enumerate(names) if name in records or name in following), len(names))
         optional = set(names[start:])
-        if handled.is_accident:
+        if handled.reopened is not None:
             headers = filter(None, map(self.headers.get, optional))
             records = optional | {name.removeprefix(FAILED) for name in optional}
             records |= {header.call for header in headers if header.call}  # Some have no result.

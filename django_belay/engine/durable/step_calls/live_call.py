@@ -23,7 +23,8 @@ from django_belay.contract.outcome import iso
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence, RunningStep
 from django_belay.engine.durable.calls import keys, path_checks
-from django_belay.engine.durable.calls.refusals import Refused, check_refused
+from django_belay.engine.durable.calls.matching import Refused
+from django_belay.engine.durable.calls.refusals import check_refused
 from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.history.exception_records import store_exception
 from django_belay.engine.durable.history.steps import StepSpec
@@ -272,6 +273,8 @@ class LiveCall:
         if call.key.is_lost:  # The function has caught the mismatch, so its result must not be recorded.
             self._calls.check_stop()
         check_refused(self._calls, call.name)
+        if self._steps.history.loaded:
+            self._calls.check_handler(self._calls.handlers.find_inside(call.name))
         path_checks.check_abandoned(self._calls, call.name)
         call.key.has_returned = True
         duration = self._services.clock.now() - started_at
@@ -347,7 +350,7 @@ class LiveCall:
             return None
         if not self._policy.allows_retry(error, job, call.outer, self._nested_errors):
             return None
-        if self._calls.handled.is_recorded(error):
+        if self._calls.handlers.is_final(error):
             return None
         if call.definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
             call.key.refuse_if_withheld(f"needed another attempt of step {call.name!r}")

@@ -187,7 +187,7 @@ class NamedCall:
                 _ = self._steps.history
         self._number, self._caller = self._count_try(), find_sequence(outer)
         path, records = name_try(name, self._number), self._steps.history.steps
-        calls.handled.note_call(name)
+        calls.note_call(name)
         calls.note_reached(path)
         sequence = calls.numbering.named.get(name)
         self._is_repeat = sequence is not None and sequence.path == path
@@ -272,7 +272,7 @@ class NamedCall:
         if "error" not in fields:
             self._raise_mismatch("an earlier run cancelled it")
         error = restore_exception(fields["error"], self._job_run.services)
-        self._calls.handled.failures.add(error)
+        self._calls.deferred.failures.add(error)
         raise error
 
     def _repeat_changes(self) -> None:

@@ -69,10 +69,16 @@ def identify(
     history = calls.steps.history
     with calls.numbering.lock:
         outer = _find_outer(inherited, definition.name, arguments)
+        handlers = calls.handlers.find(outer)
+        if history.loaded and not handlers and calls.handlers.ahead:
+            expected = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
+            calls.check_handler(calls.handlers.find_missed(outer, expected))
         number = forced.number_step(history, outer, definition.name, arguments)
         batch, outer.batch = outer.batch, outer.batch or number
         occurrence = outer.count((definition.name, frozenset(arguments.items())))
     name = join_path(outer.path, f"{definition.name}#{number}")
+    if handlers:
+        calls.handlers.note_call(name, outer, handlers)
     watch = None
     if objects or definition.ignored:
         ignored = map(values.get, sorted(definition.ignored))
@@ -106,8 +112,6 @@ def _announce(call: IdentifiedCall, history: History, limit: StepLimit | None) -
         if calls.keys.has_unfinished:
             calls.keys.note_call(name, outer, call.key.digest)
         forced.warn_if_skipped(history, calls.cleanup.job, name)
-    if sys.exception():
-        calls.handled.note_call(name)
     if call.definition.undo:
         undo.note_call(job_run, call.definition, call.derive_outer_header(), call.values)
     while calls.steps.find(f"{RETRY}{name}:{call.next_attempt}"):
