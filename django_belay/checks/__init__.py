@@ -36,6 +36,7 @@ from django_belay.checks._decorators import check_decorators
 from django_belay.checks._tenants import check_tenants
 from django_belay.conf import _default_journal, exception_paths
 from django_belay.conf.removed import list_ignored
+from django_belay.contract.admission import Limits
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
 from django_belay.engine.enqueueing.identity import is_undecided
@@ -413,11 +414,11 @@ def _check_rate_resources(config: conf.Settings) -> Iterator[checks.CheckMessage
             continue
         name, period_s = first_by_resource.setdefault(rate.resource, (queue, rate.period_s))
         if rate.period_s != period_s:
-            yield checks.Warning(
+            yield checks.Error(
                 f"Queues {name!r} and {queue!r} limit the resource {rate.resource!r} over different "
                 f"periods ({period_s} s and {rate.period_s} s), so their usage is counted separately.",
-                hint="Use the same period for all rate limits that share a resource.",
-                id="belay.W014",
+                hint="Use the same period to share the limit, or different resource names to keep two limits.",
+                id="belay.E064",
             )
 
 
@@ -434,12 +435,18 @@ def _check_partitions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
                 hint="Correct the name, or silence this check if using(queue=…) or another SDK adds such jobs.",
                 id="belay.W034",
             )
-        elif len({job.options.encrypted for job in matching}) > 1:
-            yield checks.Warning(
+        elif len({job.options.encrypted for job in matching}) > 1 and _has_key_limit(
+            config.queues[queue].limits
+        ):
+            yield checks.Error(
                 f"Queue {queue!r} has encrypted and plain jobs, so each value of {partition.key!r} gets two limits.",
                 hint="Encrypt all of its jobs that have this argument, or partition by a key of meta.",
-                id="belay.W035",
+                id="belay.E035",
             )
+
+
+def _has_key_limit(limits: Limits) -> bool:
+    return not limits.fair or limits.global_limit is not None or bool(limits.rate and limits.rate.per_key)
 
 
 def _takes_argument(definition: JobDefinition, name: str) -> bool:

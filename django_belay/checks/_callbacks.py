@@ -1,7 +1,4 @@
-"""Checks that the project's handlers and callable options accept the arguments that they will get.
-
-Most are warnings, because a project works until such a function is first needed.
-"""
+"""Checks that the project's handlers and callable options accept the arguments that they will get."""
 
 from __future__ import annotations
 
@@ -28,10 +25,10 @@ def check_call(label: str, function: Any, /, *args: str, **kwargs: None) -> Iter
             signature = read_signature(function)
             signature.bind(*args, **dict.fromkeys(kwargs.keys() & signature.parameters.keys()))
     except TypeError as error:
-        yield checks.Warning(
+        yield checks.Error(
             f"{label} cannot be called: {error}.",
             hint=f"It receives {'by name any of ' if kwargs else ''}({', '.join([*args, *kwargs])}).",
-            id="belay.W041",
+            id="belay.E041",
         )
 
 
@@ -93,9 +90,9 @@ def check_failure_handler(job: JobDefinition, handler: JobDefinition) -> Iterato
             handler.codec.decode(handler.codec.wrap_arguments(arguments))
         handler.codec.call_signature.bind(**arguments)
     except (InvalidInput, TypeError) as error:
-        yield checks.Warning(
+        yield checks.Error(
             f"The on_failure handler {handler.kind!r} of job {job.kind!r} cannot be called: {error}",
             hint="A handler receives only job_id (int), kind (str) and error (str). "
             "The failed job's arguments are in get_job(job_id).job.input.",
-            id="belay.W040",
+            id="belay.E040",
         )

@@ -26,12 +26,12 @@ def check_isolation_levels() -> Iterator[checks.CheckMessage]:
         connection = connections[alias]
         if connection.vendor == "postgresql" and connection.Database.__name__ == "psycopg":  # type: ignore[attr-defined]
             before, now = _LEVELS[level]
-            yield checks.Warning(
+            yield checks.Error(
                 f'DATABASES["{alias}"]["OPTIONS"]["isolation_level"] is {level}, which means {before} in '
                 f"psycopg2. Django now uses psycopg 3, in which it means {now}.",
                 hint=f"To keep psycopg2's level, use psycopg.IsolationLevel.{before}. "
                 f"If you mean the other, write psycopg.IsolationLevel.{now}.",
-                id="belay.W047",
+                id="belay.E047",
             )
 
 

@@ -100,7 +100,8 @@ def test_entries_are_listed_and_problems_are_reported(project):
         def finalized(sender, **kwargs):
             sender.add_periodic_task(timedelta(days=2), record.s(a=1), name="finalized")
     """
-    create(project, code, CRONS={"overridden": {"expression": "@daily", "kind": "record"}})
+    crons = {"overridden": {"expression": "@daily", "kind": "record"}}
+    create(project, code, CRONS=crons, settings="SILENCED_SYSTEM_CHECKS = ['belay.E065']")
     output = project.python("""
         import json
         from django_belay import schedules
@@ -135,8 +136,11 @@ def test_entries_are_listed_and_problems_are_reported(project):
         "unknown": ["@every 1m", "UTC", False, None, False],
     }
     assert queue == "mail"
+    create(project, code, CRONS=crons, migrate=False)
+    refusal = project.manage("belay_worker", "--until-empty", check=False)
+    assert refusal.returncode == 1
+    assert "(belay.E065) Celery's beat_scheduler cannot be imported" in refusal.stderr
     expected = [
-        ("beat_scheduler cannot be imported", "removed"),
         ("'unknown' does not run", "'missing' is not registered"),
         ("'once' does not run", "one_off"),
         ("'incomplete' does not run", "no schedule"),

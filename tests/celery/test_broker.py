@@ -30,9 +30,12 @@ def test_other_apps_are_reported_unless_they_are_listed(project):
         def send_late():
             Celery(broker="memory://site", set_as_current=False).send_task("late")
     """
-    create(project, tasks + LENGTH.replace("\n", "\n    "), MEMORY, celery={"BROKER_APPS": ["billing"]})
-    [warning] = [line for line in project.manage("check").stderr.splitlines() if "belay.W037" in line]
-    assert "'second'" in warning
+    create(project)
+    tasks += LENGTH.replace("\n", "\n    ")
+    create(project, tasks, MEMORY, celery={"BROKER_APPS": ["billing"]}, migrate=False)
+    done = project.manage("check", check=False)
+    [error] = [line for line in done.stderr.splitlines() if "belay.E037" in line]
+    assert (done.returncode, "'second'" in error) == (1, True)
     code = """
         import logging, sys
         logging.basicConfig(stream=sys.stdout, format="%(message)s")

@@ -30,6 +30,14 @@ REMOVED = (
     "Workflow.ainsert (async)",
     "Workflow.insert",
     "belay_jobs * --mismatched",
+    "django_belay.bulk:acancel",
+    "django_belay.bulk:adismiss",
+    "django_belay.bulk:aerase_payload",
+    "django_belay.bulk:afreeze",
+    "django_belay.bulk:amove",
+    "django_belay.bulk:areschedule",
+    "django_belay.bulk:aretry",
+    "django_belay.bulk:aunfreeze",
     "django_belay.contrib.health:require_watcher",
     "django_belay.contrib.sse:end_frame",
     "django_belay.contrib.sse:frame_of",
@@ -43,7 +51,7 @@ REMOVED = (
     "setting STRICT_UNDO",
     "setting WAIT_IN_PLACE",
 )
-REMOVED_CHECKS = {"W036", "W046", "W043", "W025"}
+REMOVED_CHECKS = {"W014", "W025", "W035", "W036", "W037", "W040", "W041", "W043", "W046", "W047"}
 #: What 1.5 recorded although no guide describes it. It is internal, and is no longer recorded.
 UNDOCUMENTED = (
     "Controlled.blocked",

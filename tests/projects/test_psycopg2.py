@@ -22,11 +22,13 @@ def show_level(project):
     return project.manage("shell", "-v0", "-c", SHOW_LEVEL).stdout.strip()
 
 
-def test_changed_isolation_level_is_reported_until_the_hint_is_followed(project):
+def test_changed_isolation_level_is_refused_until_the_hint_is_followed(project):
     project.create(settings=SERIALIZABLE, migrate=False)
     assert show_level(project) == "psycopg repeatable read"
-    output = project.manage("check").stderr
-    assert "belay.W047" in output
+    done = project.manage("migrate", check=False)
+    output = done.stderr
+    assert done.returncode == 1
+    assert "belay.E047" in output
     assert "use psycopg.IsolationLevel.SERIALIZABLE." in output
 
     settings = """
@@ -48,4 +50,4 @@ def test_psycopg_that_cannot_load_is_reported_if_jobs_need_it(project, storage):
     assert show_level(project) == "psycopg2 serializable"
     output = project.manage("check").stderr
     assert ("belay.W048" in output) == (storage == "postgres")
-    assert "belay.W047" not in output
+    assert "belay.E047" not in output

@@ -86,8 +86,10 @@ def test_shared_resource_with_different_rate_periods() -> None:
         rates = [{"allowed": 5, "period": period, "resource": "llm"} for period in periods]
         return {f"q{number}": {"rate": rate} for number, rate in enumerate(rates)}
 
-    assert "'q0' and 'q2'" in check_settings(QUEUES=queues(60, 60, 3600))["belay.W014"].msg
-    assert "belay.W014" not in check_settings(QUEUES=queues(60, 60))
+    message = check_settings(QUEUES=queues(60, 60, 3600))["belay.E064"]
+    assert message.is_serious()
+    assert "'q0' and 'q2'" in message.msg
+    assert "belay.E064" not in check_settings(QUEUES=queues(60, 60))
 
 
 @pytest.mark.usefixtures("empty_registry")
@@ -377,8 +379,8 @@ def takes_some(ctx: Any, kind: str, error: str, copies: int = 1) -> None: ...
 )
 def test_failure_handler_that_cannot_be_called(handler: Any, problem: str | None) -> None:
     job(kind="a.main", on_failure=job(kind="a.handler")(handler))(lambda upload_id: None)
-    message = check_settings().get("belay.W040")
-    assert message is None if problem is None else message and problem in message.msg
+    message = check_settings().get("belay.E040")
+    assert message is None if problem is None else message and message.is_serious() and problem in message.msg
 
 
 @pytest.mark.usefixtures("empty_registry")
@@ -396,7 +398,7 @@ def test_failure_handler_that_cannot_be_called(handler: Any, problem: str | None
 )
 def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool) -> None:
     job(kind="a.main", **options)(lambda ctx, order_id, copies=1: None)
-    assert ("belay.W041" in check_settings()) is is_reported
+    assert ("belay.E041" in check_settings()) is is_reported
 
 
 @pytest.mark.usefixtures("empty_registry")
@@ -427,13 +429,13 @@ def test_constant_key_that_names_a_parameter(options: dict[str, Any], hint: str 
 def test_setting_or_step_option_that_cannot_be_called(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = f"{__name__}.takes_wrong_type", f"{__name__}.takes_upload"
     monkeypatch.setattr(steps, "definitions", [])
-    assert "belay.W041" not in check_settings(MIDDLEWARE=[two], ALERTS={"HANDLER": one})
+    assert "belay.E041" not in check_settings(MIDDLEWARE=[two], ALERTS={"HANDLER": one})
     for belay in (
         {"MIDDLEWARE": [one]},
         {"META": [one]},
         {"ALERTS": {"HANDLER": two}},
         {"BACKOFF": takes_upload},
     ):
-        assert "belay.W041" in check_settings(**belay)
+        assert check_settings(**belay)["belay.E041"].is_serious()
     steps.step(cost=takes_upload)(takes_some)
-    assert "The cost of step 'takes_some'" in check_settings()["belay.W041"].msg
+    assert "The cost of step 'takes_some'" in check_settings()["belay.E041"].msg

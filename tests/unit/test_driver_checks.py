@@ -23,7 +23,7 @@ def psycopg2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def check_level(monkeypatch: pytest.MonkeyPatch, level: Any, engine: str = "postgresql") -> Any:
     other = {"ENGINE": f"django.db.backends.{engine}", "OPTIONS": {"isolation_level": level}}
     monkeypatch.setattr(_drivers, "connections", ConnectionHandler({"default": {}, "other": other}))
-    return check_settings().get("belay.W047")
+    return check_settings().get("belay.E047")
 
 
 @pytest.mark.usefixtures("psycopg2")
@@ -32,7 +32,7 @@ def check_level(monkeypatch: pytest.MonkeyPatch, level: Any, engine: str = "post
 )
 def test_level_of_psycopg2_is_reported(monkeypatch: pytest.MonkeyPatch, level: int, name: str) -> None:
     message = check_level(monkeypatch, level)
-    assert not message.is_serious()
+    assert message.is_serious()
     assert message.msg.startswith('DATABASES["other"]')
     assert message.msg.endswith(f"it means {IsolationLevel(level).name}.")
     assert f"use psycopg.IsolationLevel.{name}." in message.hint

@@ -68,12 +68,8 @@ def get_schedules(app: Celery) -> dict[str, HostedSchedule]:
 
 
 def find_problems(app: Celery) -> Iterator[str]:
-    """Describe each entry of ``beat_schedule`` that does not run, and a scheduler that cannot be loaded."""
-    try:
-        scheduler = _compat.import_scheduler(app)
-    except Exception as error:
-        scheduler = None
-        yield f"Only beat_schedule runs, because beat_scheduler cannot be imported: {describe_error(error)}"
+    """Describe each entry of ``beat_schedule`` that does not run."""
+    scheduler = find_scheduler(app)
     for name, entry in get_entries(app).items():
         label = f"The beat_schedule entry {name!r:.120}"
         if name in conf.get().crons:

@@ -114,11 +114,12 @@ def check_bridge(
         return
     for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
         yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
-    for name in sorted(set(broker.find_other_apps(app))):
-        yield checks.Warning(
+    others = () if is_test_run() else broker.find_other_apps(app)  # Tests may have apps of their own.
+    for name in sorted(set(others)):
+        yield checks.Error(
             f"The Celery app {name!r} sends its tasks to a broker, so they do not become jobs.",
             hint=broker.OTHER_APP_HINT,
-            id="belay.W037",
+            id="belay.E037",
         )
     if app.conf.task_always_eager and not is_test_run():
         yield checks.Warning(
@@ -133,8 +134,10 @@ def check_bridge(
                 hint="Correct the name, or silence this check if another project defines the task.",
                 id="belay.W022",
             )
-    for problem in _find_schedule_problems(app, reads_database) if get_settings().beat else ():
-        yield checks.Warning(mask_secrets(problem), id="belay.W021")
+    if get_settings().beat:
+        yield from _check_scheduler(app)
+        for problem in _find_schedule_problems(app, reads_database):
+            yield checks.Warning(mask_secrets(problem), id="belay.W021")
     for name in ("accept_content", "result_accept_content"):
         if PICKLE in (prepare_accept_content(app.conf[name]) or ()):
             yield checks.Warning(
@@ -168,6 +171,18 @@ def _check_alert_mail(app: Celery) -> Iterator[checks.CheckMessage]:
         'See "Send alerts past a mail queue" in the manual.',
         id="belay.W051",
     )
+
+
+def _check_scheduler(app: Celery) -> Iterator[checks.CheckMessage]:
+    try:
+        _compat.import_scheduler(app)
+    except Exception as error:
+        reason = mask_secrets(f"{type(error).__name__}: {error}")
+        yield checks.Error(
+            f"Celery's beat_scheduler cannot be imported, so its periodic tasks would not run: {reason}",
+            hint="Install the scheduler, or remove the setting to run only beat_schedule.",
+            id="belay.E065",
+        )
 
 
 def _find_schedule_problems(app: Celery, reads_database: bool) -> Iterator[str]:

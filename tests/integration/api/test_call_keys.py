@@ -39,7 +39,7 @@ def list_shops():
 
 
 def list_warnings():
-    return [one.id for one in check_belay() if one.id in ("belay.W034", "belay.W035", "belay.E036")]
+    return [one.id for one in check_belay() if one.id in ("belay.W034", "belay.E035", "belay.E036")]
 
 
 @pytest.fixture
@@ -136,7 +136,11 @@ class TestPartition:
         job(kind="keys.plain", queue="shops")(lambda shop: None)
         assert list_warnings() == []
         job(kind="keys.secret", queue="shops", encrypted=True)(lambda **arguments: None)
-        assert list_warnings() == ["belay.W035"]
+        assert list_warnings() == ["belay.E035"]
+        assert [one.is_serious() for one in check_belay() if one.id == "belay.E035"] == [True]
+        for limit, expected in ({}, []), ({"global_limit": 1}, ["belay.E035"]):
+            with override_belay(QUEUES={**PER_SHOP, "shops": {**PER_SHOP["shops"], "fair": True, **limit}}):
+                assert list_warnings() == expected
 
 
 def define_twice(**options):
