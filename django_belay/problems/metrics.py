@@ -26,6 +26,7 @@ from django_belay.problems.missed_undos import KindMissedUndos, find_missed_undo
 from django_belay.problems.rates import read_units_spent
 from django_belay.problems.step_rates import RateUsage, read_usage
 from django_belay.problems.unknown_kinds import count_unknown_kinds
+from django_belay.problems.unread_messages import UnreadMessages, find_unread_messages
 from django_belay.queues import QueueInfo
 from django_belay.records.reserved import CLEANUP, DISCARDED_SCOPE, DIVERGED_SCOPE
 from django_belay.schedules import Schedule
@@ -108,6 +109,7 @@ class Metrics:
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
         discarded: The number of failures of each kind that were dismissed because it had too many.
+        unread_messages: The messages whose jobs have succeeded without reading them.
         missed_undos: The aborted jobs whose compensations may have missed some work.
         mismatches: The groups of jobs that a mismatch has frozen.
         unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
@@ -127,6 +129,7 @@ class Metrics:
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
     discarded: Sequence[Signal] = ()
+    unread_messages: Sequence[UnreadMessages] = ()
     missed_undos: Sequence[KindMissedUndos] = ()
     mismatches: Sequence[MismatchGroup] = ()
     unknown_kinds: Mapping[str, int] = field(default_factory=dict)
@@ -160,6 +163,7 @@ def read_metrics() -> Metrics:
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
         discarded=storage.list_signals(DISCARDED_SCOPE),
+        unread_messages=find_unread_messages(storage),
         missed_undos=find_missed_undos(),
         step_rates=read_usage(now),
         clock_skews=_find_clock_skews(storage, workers),

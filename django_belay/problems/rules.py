@@ -27,7 +27,7 @@ from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_me
 from django_belay.problems.rates import is_exhausted
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
-from django_belay.records.reserved import DISCARDED_SCOPE, MISSED_UNDOS_SCOPE
+from django_belay.records.reserved import DISCARDED_SCOPE, INBOX_SCOPE, MISSED_UNDOS_SCOPE
 from django_belay.records.retention import MAX_PROBLEMS
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
@@ -67,6 +67,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _discarded,
         _diverged,
         _missed_undos,
+        _unread_messages,
         _unknown_kinds,
         _queues,
         _rate_backlogs,
@@ -158,8 +159,8 @@ def _clocks(metrics: Metrics) -> Iterator[Problem]:
     for node, skew_s in sorted(metrics.clock_skews.items()):
         if skew_s > 0:
             text = _(
-                "The clock of node %(node)s is %(duration)s ahead of the storage backend's. Its workers may run "
-                "jobs early, so synchronize both clocks with NTP."
+                "The clock of node %(node)s is %(duration)s ahead of the storage backend's. Jobs that it "
+                "enqueues may run late, so synchronize both clocks with NTP."
             )
         else:
             text = _(
@@ -297,6 +298,18 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                 link = Link(_("View job"), "job_change", (str(job_id),))
                 key = f"diverged:{report.name}"
                 yield Problem(key, "warning", message, (link,), last_incident=report.inserted_at)
+
+
+def _unread_messages(metrics: Metrics) -> Iterator[Problem]:
+    for job_id, total in metrics.unread_messages:
+        text = _(
+            "Job %(id)s finished without reading its messages (%(count)s affected). "
+            "To delete them and end this warning, run: %(command)s"
+        )
+        command = f"belay_signal clear '{INBOX_SCOPE}' {job_id}"
+        message = text % {"id": job_id, "count": format_number(total), "command": command}
+        link = Link(_("View job"), "job_change", (str(job_id),))
+        yield Problem(f"unread:{job_id}", "warning", message, (link,))
 
 
 def _unknown_kinds(metrics: Metrics) -> Iterator[Problem]:

@@ -23,7 +23,13 @@ from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.debounce import is_next
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import ANSWER, DIVERGED_SCOPE, MISSED_UNDOS_SCOPE, RECEIPT_SCOPE
+from django_belay.records.reserved import (
+    ANSWER,
+    DIVERGED_SCOPE,
+    INBOX_SCOPE,
+    MISSED_UNDOS_SCOPE,
+    RECEIPT_SCOPE,
+)
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, reruns
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
@@ -208,6 +214,10 @@ class ClearSignal(BaseWrite[bool]):
         if self.target == DIVERGED_SCOPE:  # This ends all of a kind's "diverged" problems.
             signals = [(MISSED_UNDOS_SCOPE, name) for name in list_missed_undos(storage, self.name)]
             cleared = [storage.clear_signal(*signal) for signal in (*signals, (DIVERGED_SCOPE, self.name))]
+            return any(cleared)
+        if self.target == INBOX_SCOPE and self.name.isdecimal():  # A job's ID names its unread messages.
+            unread = [one for one in storage.list_signals(INBOX_SCOPE) if one.payload["to"] == int(self.name)]
+            cleared = [storage.clear_signal(INBOX_SCOPE, one.name) for one in unread]
             return any(cleared)
         if isinstance(self.target, str):
             return storage.clear_signal(self.target, self.name)
