@@ -220,6 +220,9 @@ DISCARDED_SCOPE = _scope(
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
 SWEEP_SCOPE = _scope("$sweep", "Where the next sweep resumes, on PostgreSQL.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
+KEPT_KEY_SCOPE = _scope(
+    "$kept_key", "The digest of an `always` key whose job succeeded and was pruned.", kept=Lifetime.ALWAYS
+)
 MERGED_SCOPE = _scope("$merged", "The job that the ID of a duplicate from the journal's outbox leads to.")
 REJECTED_SCOPE = _scope("$rejected", "A write from the outbox that the journal could not apply.")
 RESTORED_SCOPE = _scope(
@@ -253,6 +256,9 @@ INPUT_ORDER_KEY = _meta("$order", "The order of the keys in the job's arguments.
 INPUT_ZONES_KEY = _meta("$zones", "The time zones of the job's arguments.", _HIDDEN)
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
 SERIAL_ANCESTOR_KEY = _meta("$serial_ancestor", "True if an ancestor is serial.", _HIDDEN, _NOT_FORKED)
+SERIAL_TURN_KEY = _meta(
+    "$serial_turn", "When the job was due, and when it got its turn.", _HIDDEN, _NOT_FORKED
+)
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
 UNIDENTIFIED_KEY = _meta(

@@ -42,7 +42,8 @@ def test_each_record_is_declared_once():
 def test_each_lifetime_is_one_that_pruning_implements_for_its_place():
     implemented = {
         Place.SIGNAL: {Lifetime.JOB, Lifetime.UNFINISHED, Lifetime.TTL},
-        Place.SCOPE: {Lifetime.UNFINISHED, Lifetime.RECIPIENT, Lifetime.LINE, Lifetime.TTL},
+        # A signal that is always kept has no timestamp.
+        Place.SCOPE: {Lifetime.UNFINISHED, Lifetime.RECIPIENT, Lifetime.LINE, Lifetime.TTL, Lifetime.ALWAYS},
         Place.QUEUE: {Lifetime.NEVER},
         Place.RATE: {Lifetime.LIMIT, Lifetime.QUEUE, Lifetime.ALWAYS},
     }
