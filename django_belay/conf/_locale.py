@@ -37,18 +37,13 @@ def capture_locale() -> dict[str, JSON]:
 
 def restore_locale(context: Any, call_next: CallNext) -> Any:
     """Run a job in its locale, and a chunk in the locale that all of its jobs share."""
-    jobs = getattr(context, "jobs", None) or [context.job]
-    first, *others = (job.meta.get(LOCALE_KEY) if isinstance(job.meta, dict) else None for job in jobs)
-    if any(other != first for other in others):
-        _warn_once(
-            f"A chunk of {jobs[0].kind} runs in the default locale because its jobs have different ones."
-        )
+    job = (getattr(context, "jobs", None) or [context.job])[0]
+    locale = job.meta.get(LOCALE_KEY) if isinstance(job.meta, dict) else None
+    if not isinstance(locale, list) or len(locale) != 2:
         return call_next(context)
-    if not isinstance(first, list) or len(first) != 2:
-        return call_next(context)
-    with _override(*first):
+    with _override(*locale):
         value = call_next(context)
-        return _await_in_locale(context, value, *first) if isawaitable(value) else _translate(context, value)
+        return _await_in_locale(context, value, *locale) if isawaitable(value) else _translate(context, value)
 
 
 restore_locale.async_capable = True  # type: ignore[attr-defined]

@@ -9,27 +9,35 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.job import Lease, LeaseKey
+from django_belay.contract.job import JSON, Job, Lease, LeaseKey
 from django_belay.engine.interruptible import Interruption
 from django_belay.engine.run import Run
 from django_belay.exceptions import LeaseLost
+from django_belay.records.reserved import LOCALE_KEY
 from django_belay.records.tenancy import get_schema
+
+
+def get_environment(job: Job) -> tuple[str | None, JSON] | None:
+    """Return the schema and the locale in which a job runs, or ``None`` if it has neither."""
+    schema, locale = get_schema(job.meta), job.meta.get(LOCALE_KEY) if isinstance(job.meta, dict) else None
+    return None if schema is None and locale is None else (schema, locale)
 
 
 class ChunkRun(Run):
     """One call of a job function for several claimed jobs, each with its own lease.
 
     Attributes:
-        members: The jobs that have the same schema as the first one.
+        members: The jobs that have the same environment as the first one.
         later: The other jobs. They run in the same slot, after this call.
     """
 
     __slots__ = ("later", "members")
 
     def __init__(self, runs: list[Run]) -> None:
-        first = runs[0]
-        schema = get_schema(first.job.meta)
-        members = [run for run in runs if get_schema(run.job.meta) == schema]
+        # A job in the default environment never waits for another call, so its lease needs no allowance for that.
+        first = next((run for run in runs if get_environment(run.job) is None), runs[0])
+        environment = get_environment(first.job)
+        members = [run for run in runs if get_environment(run.job) == environment]
         if not first.definition.options.encrypted and any(is_encrypted(one.job.input) for one in members):
             # The error or the log of any member may quote that input.
             secret = replace(first.definition, options=replace(first.definition.options, encrypted=True))
@@ -37,7 +45,7 @@ class ChunkRun(Run):
                 member.definition = secret
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
-        self.later = [run for run in runs if get_schema(run.job.meta) != schema]
+        self.later = [run for run in runs if get_environment(run.job) != environment]
         # If two members share an ID, the earlier one has lost its lease.
         latest = {member.job.id: member for member in members}
         for member in members:

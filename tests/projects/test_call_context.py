@@ -23,15 +23,15 @@ JOBS = """
     def same(items):
         note("same")
 
-    @job(queue="mixed", chunk=Chunk(size=2))
+    @job(queue="mixed", chunk=Chunk(size=4))
     def mixed(items):
-        note("mixed")
+        note(f"mixed {len(items)}")
 """
 
 
 @both_storages
 def test_locale_in_each_kind_of_job(project):
-    queues = {"default": {"partition": ("input", "shop")}, "same": 2, "mixed": 2}
+    queues = {"default": {"partition": ("input", "shop")}, "same": 2, "mixed": 1}
     project.create(JOBS, 'LANGUAGE_CODE, TIME_ZONE = "en", "UTC"\n', CARRY_LOCALE=True, QUEUES=queues)
     enqueue = """
         from django.db import transaction
@@ -40,14 +40,17 @@ def test_locale_in_each_kind_of_job(project):
         with transaction.atomic():
             isolated.enqueue(), isolated.enqueue(), same.enqueue_many([{}, {}]), mixed.enqueue()
             translation.activate("fr")
+            mixed.enqueue(), mixed.enqueue()
+            timezone.activate("Europe/Paris")
             mixed.enqueue()
     """
     project.python(enqueue)
-    worker = project.manage("belay_worker", "--until-empty")
-    assert "A chunk of shop.mixed runs in the default locale" in worker.stdout + worker.stderr
+    project.manage("belay_worker", "--until-empty")
     assert sorted((project.path / "notes").read_text().splitlines()) == [
         "async de Europe/Vienna",
         "isolated de Europe/Vienna",
-        "mixed en UTC",
+        "mixed 1 de Europe/Vienna",
+        "mixed 1 fr Europe/Paris",
+        "mixed 2 fr Europe/Vienna",
         "same de Europe/Vienna",
     ]

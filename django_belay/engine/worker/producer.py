@@ -34,7 +34,7 @@ from datetime import datetime, timedelta
 from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Failed, Snoozed
-from django_belay.engine.chunk_run import ChunkCollector
+from django_belay.engine.chunk_run import ChunkCollector, get_environment
 from django_belay.engine.clock import LeadCheck
 from django_belay.engine.endings.acks import build_ack, build_start_failure
 from django_belay.engine.execution.runner import DecidedRun, Runner
@@ -55,7 +55,6 @@ from django_belay.engine.worker.successors import ClaimAhead
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
-from django_belay.records.reserved import SCHEMA_KEY
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
 from django_belay.utils import cores
 
@@ -431,9 +430,7 @@ class Producer:
             return None
         # The timeout begins only when the job starts.
         if options.chunk is not None:
-            if (
-                isinstance(item.job.meta, dict) and SCHEMA_KEY in item.job.meta
-            ):  # The chunks of other schemas may run first.
+            if get_environment(item.job) is not None:  # The chunks of other environments may run first.
                 limit_s *= options.chunk.size
             limit_s += options.chunk.gather_s
         if options.is_isolated:

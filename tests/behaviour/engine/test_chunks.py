@@ -266,9 +266,9 @@ def test_schemas_take_turns_in_one_slot_and_each_has_its_own_timeout(make_child:
             running.release()
 
     worker = make_child(job, {"chunk": Chunk(size=5, gather=5.0), "timeout": 1.0})
-    schemas = ["north", "slow", None, "north", None]
+    schemas = ["north", "slow", None, "north", "south"]
     ids = [worker.add(input={}, meta={"$schema": schema}, max_attempts=1) for schema in schemas]
     worker.start()
     wait_until_finished(worker, ids)
-    assert calls == [["north", "north"], ["slow"], [None, None]]
+    assert calls == [[None], ["north", "north"], ["slow"], ["south"]]
     assert states(worker, ids) == ["succeeded", "failed", "succeeded", "succeeded", "succeeded"]
