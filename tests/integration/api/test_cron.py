@@ -570,6 +570,7 @@ def test_command_put_and_list() -> None:
         "timezone": "Europe/Berlin", "catch_up": "all", "paused": False, "origin": "row",
         "updated_at": "2030-01-01T12:00:20Z", "last_slot": None, "next_run": "2030-01-02T07:00:00Z",
         "problem": None, "is_registered": True, "is_external": False, "scheduler": None, "has_expression": True,
+        "schema": None,
     }  # fmt: skip
     heading, line = belay_cron("list").splitlines()
     assert heading.split()[:2] == ["name", "expression"]
