@@ -1,10 +1,11 @@
 """Whatever an operator does after a failure, no work is undone twice, built upon once undone, or left behind.
 
 Each seed enqueues a few orders, and then interleaves two workers with an operator who retries, unfreezes, forks, replaces and
-cancels at random, but never forces. In another simulation, a team deploys and rolls back changed code, which must never charge or
+cancels at random, but never forces a fork. In another simulation, a team deploys and rolls back changed code, which must never charge or
 refund a customer. A third adds lasting bugs, outages and crashes, after which only a decision may undo work. In these three,
 ``replay()`` must accept each job that a run leaves unfinished, unless its code has changed, and must store nothing. A fourth
-has handlers that call steps, trees of jobs, group actions and pruning. The last test plays the first two
+has handlers that call steps, trees of jobs, group actions and pruning. A fifth has handlers around
+plain code, which call steps, named steps and child jobs, also in threads. The last test plays the first two
 kinds of program on the previous release too, and with an upgrade from it, and compares the outcomes.
 
 ``BELAY_RECOVERY_SEEDS=500`` searches more seeds, and ``=120:121`` runs only one. ``BELAY_PREVIOUS_RELEASE``
@@ -28,6 +29,7 @@ from tests.integration.api.recovery import shop
 from tests.integration.api.recovery.accidents import AccidentSimulation
 from tests.integration.api.recovery.comparison import start_comparison
 from tests.integration.api.recovery.deployments import DeploymentSimulation
+from tests.integration.api.recovery.handlers import HandlerSimulation
 from tests.integration.api.recovery.incidents import IncidentSimulation
 from tests.integration.api.recovery.simulations import SagaSimulation, Simulation
 from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
@@ -42,6 +44,7 @@ MERGE_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
 #: Seed 1 prunes while a refund is owed. Seed 5 has a handler's step, and a failed child of a refunded order. Seed 10 has a
 #: bug that ``retry_on`` leaves out, seed 15 a child's work that stays, seed 39 a timeout, and seed 97 a refund by hand.
 MERGE_INCIDENT_SEEDS = (1, 5, 10, 15, 39, 97)
+MERGE_HANDLER_SEEDS = (0, 1)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance, which
 #: ``replay()`` must then restore. Seed 26 saves a new instance in ``ctx.step()``.
 MERGE_COMPARISON_SEEDS = (4, 21, 26)
@@ -114,6 +117,13 @@ def test_only_a_decision_undoes_work(simulate_shop, seed):
 def test_only_a_stated_decision_undoes_an_order(simulate_shop, seed):
     with override_belay(MAX_ATTEMPTS=2):
         simulate_shop(IncidentSimulation, seed)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.filterwarnings("ignore:Job .* needs attention:RuntimeWarning")
+@pytest.mark.parametrize("seed", list_seeds(MERGE_HANDLER_SEEDS))
+def test_nothing_that_a_handler_refunded_is_delivered(simulate_shop, seed):
+    simulate_shop(HandlerSimulation, seed)
 
 
 @pytest.fixture(scope="module")

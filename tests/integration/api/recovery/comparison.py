@@ -15,6 +15,9 @@ from tests.compat.scenario import PREVIOUS_SETTINGS
 from tests.prerequisites import ROOT
 
 SETTINGS = {"previous": PREVIOUS_SETTINGS, "new": {}}
+#: The rule about steps in handlers has changed. If a program has such a step and meets an error or a crash, only the ledger
+#: judges it.
+CHANGED, STOPS = re.compile(r"locked'"), re.compile(r" is \w+: \w+|DIES")
 
 
 class Process:
@@ -82,8 +85,12 @@ class Comparison:
         expected = self._play("previous", seed)
         # Both releases would agree on a program that is broken.
         assert not [line for line in expected["outcome"] if re.search(r" raised .*<-- FAULT$", line, re.S)]
+        has_changed = CHANGED.search(expected["outcome"][0]) and any(map(STOPS.search, expected["outcome"]))
         for label, actual in self._play_routes(seed, expected["turns"]):
-            if actual["outcome"] != expected["outcome"]:
+            if has_changed:
+                if any(line.endswith("<-- FAULT") for line in actual["outcome"]):
+                    return "\n".join([f"Seed {seed} has a fault on {label}.", *actual["outcome"]])
+            elif actual["outcome"] != expected["outcome"]:
                 outcomes = expected["outcome"], actual["outcome"]
                 lines = unified_diff(*outcomes, "previous", label, n=1000, lineterm="")
                 return "\n".join([f"Seed {seed} differs.", *lines])

@@ -201,13 +201,12 @@ class IncidentSimulation(Simulation):
                     self.ledger.note_resumed(one.id)
 
     def look(self):
-        """Look at each frozen job. Cancel it if its order has been refunded, and otherwise unfreeze it by its ID."""
+        """Look at each frozen job. Cancel it if its order has been refunded, and otherwise resume it by its ID."""
         for one in self.list_orders("paused"):
             if self.ledger.is_given_back(one.id) or self.ledger.list_refunded(one.id):
                 self.cancel_order(one, tree=True)
             else:
-                self.ledger.tell(one.id, "is UNFROZEN by its ID")
-                one.unfreeze()
+                self.unfreeze(one)
 
     def retry(self):
         """Retry a failed child job by its ID, whatever the command's warning says."""
@@ -285,7 +284,7 @@ class IncidentSimulation(Simulation):
             # The failed child of a failed job is pruned in time, even if an ancestor is frozen.
             recurs = recurs or "ChildrenGone" in str(error)
             is_mismatch = not error.get("accident")
-            self.ledger.require(recurs or is_mismatch or error.get("needs_review"), one.id, "is still frozen")
+            self.ledger.require(recurs or is_mismatch or error.get("no_rerun"), one.id, "is still frozen")
             self.cancel_order(one, tree=True)
 
     def audit(self):

@@ -147,7 +147,8 @@ class Simulation:
 
     def unfreeze(self, order):
         self.ledger.tell(order.id, "is RESUMED")
-        order.unfreeze()
+        if not order.retry().done:  # That continues a job that its handler has stopped.
+            order.unfreeze()
 
     def cancel(self):
         if orders := self.list_orders(*INCOMPLETE):
