@@ -52,7 +52,7 @@ def race(ctx: JobContext, delays: list[float]) -> str:
     )
     note(ctx, f"saw {winner}")
     ctx.sleep("outlast", max(delays))  # Run again when the losers could finish too.
-    ctx.wait_signal("go")
+    ctx.wait_signal("go", newer=False)
     return winner
 
 
@@ -70,7 +70,7 @@ async def async_race(ctx: AsyncJobContext, delays: list[float]) -> str:
     )
     await sync_to_async(note)(ctx, f"saw {winner}")
     await ctx.sleep("outlast", max(delays))
-    await ctx.wait_signal("go")
+    await ctx.wait_signal("go", newer=False)
     return winner
 
 

@@ -342,15 +342,16 @@ async def blocks_for_a_result():
 
 
 @case(value=4, events=["started"])
-def emits_and_spawns_in_a_failed_block(ctx):
+def emits_in_a_failed_block(ctx):
     with rolled_back():
         ctx.step("announce", ctx.emit, "started")
-        ctx.spawn("child", double, {"number": 2})
+    ctx.spawn("child", double, {"number": 2})
     return ctx.wait_children()[0]
 
 
 @case(value=[2, 4], groups="a")
 def waits_for_children_in_a_block(ctx):
+    ctx.spawn_many("doubles", double, [{"number": 1}, {"number": 2}])
     with transaction.atomic():
         create("a")
-        return ctx.map_children("doubles", double, [{"number": 1}, {"number": 2}])
+        return ctx.wait_children("doubles")

@@ -76,6 +76,11 @@ INTERNAL_PARAMETERS = (
     "django_belay.registry:JobOptions",
     "django_belay:Compensation",
 )
+#: The defaults that 2.0 changes, by entry.
+NEW_DEFAULTS = {
+    "AsyncJobContext.wait_signal (async)": {"newer=False": "newer=None"},
+    "JobContext.wait_signal": {"newer=False": "newer=None"},
+}
 #: The recording has no check IDs. These are from the manual of 1.5.
 CHECKS_OF_1_5 = """
     E001 E002 E003 E004 E005 E006 E007 E008 E010 E011 E012 E013 E014 E015 E016 E017 E018 E019 E020 E021 E022 E024
@@ -96,6 +101,8 @@ def read_promised(release, file):
     entries = read(release, file)
     if release != RELEASE_1_5:
         return entries
+    for key in NEW_DEFAULTS.keys() & entries.keys():
+        entries[key] = [NEW_DEFAULTS[key].get(parameter, parameter) for parameter in entries[key]]
     dropped = {key for pattern in REMOVED + UNDOCUMENTED for key in fnmatch.filter(entries, pattern)}
     return {key: None if key in INTERNAL_PARAMETERS else entries[key] for key in entries.keys() - dropped}
 

@@ -242,8 +242,9 @@ def rolled_back(guard):
     guard()
     with transaction.atomic():
         create("a")
-        call_later = current_context().spawn("later", later, {"what": "a"})
-        fail_once()
+        transaction.set_rollback(current_context().attempt == 1)
+    call_later = current_context().spawn("later", later, {"what": "a"})
+    fail_once()
     return call_later
 
 

@@ -159,11 +159,11 @@ def run_part(part, order):
             compute(order)
         case "deadline":
             with noting_expiry(worker().ledger, ctx.id):
-                ctx.wait_signal("packed", timeout=DEADLINE_S)
+                ctx.wait_signal("packed", timeout=DEADLINE_S, newer=False)
         case _ if part.startswith("delegated_"):
             ctx.call(delegate, order, get_original(part))
         case "signal":
-            ctx.wait_signal("packed")
+            ctx.wait_signal("packed", newer=False)
         case "sleep":
             ctx.sleep("cooling-off", 60)
         case "child":
@@ -217,11 +217,11 @@ async def arun_part(part, order):
             await sync_to_async(compute)(order)
         case "deadline":
             with noting_expiry((await sync_to_async(worker)()).ledger, ctx.id):
-                await ctx.wait_signal("packed", timeout=DEADLINE_S)
+                await ctx.wait_signal("packed", timeout=DEADLINE_S, newer=False)
         case _ if part.startswith("delegated_"):
             await ctx.call(delegate, order, get_original(part))
         case "signal":
-            await ctx.wait_signal("packed")
+            await ctx.wait_signal("packed", newer=False)
         case "sleep":
             await ctx.sleep("cooling-off", 60)
         case "child":
