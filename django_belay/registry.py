@@ -61,8 +61,8 @@ class Unique:
         key: A string, or a callable that takes any of the job's arguments by name and returns one. The
             default, ``True``, derives the key from the job's kind and arguments.
         within: Allow one job per time window of this length, even if that job has finished.
-        scope: ``"incomplete"`` frees the key when the job finishes. ``"always"`` keeps it until the job is
-            deleted, and cannot be combined with ``within``.
+        scope: ``"incomplete"`` frees the key when the job finishes. ``"always"`` keeps it forever if the job
+            succeeds, and otherwise until the job is deleted. It cannot be combined with ``within``.
     """
 
     key: KeyOption = field(default=True, kw_only=False)

@@ -35,6 +35,7 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_ack.py::test_ack_with_wrong_attempt_is_stale",
     ),
     Protection(
+<<<<<<< Updated upstream
         "a plain thread's steps are recorded",
         "engine/durable/pools.py",
         "    cpython.patch_thread_start(start)\n",
@@ -82,6 +83,41 @@ PROTECTIONS: Final = (
         "self.divergences.note(problem, callbacks.CURE)",
         "pass",
         "tests/integration/api/test_step_callbacks.py::test_lost_callback_freezes_the_job_until_a_person_accepts_that[atomic_step]",
+=======
+        "a key's placeholder is refused",
+        "engine/enqueueing/rows.py",
+        "self._keys.refuse_placeholders(name, key, value)",
+        "pass",
+        "tests/integration/api/test_key_rules.py::test_key_with_a_placeholder_is_refused[enqueue]",
+    ),
+    Protection(
+        "a job of another kind is no duplicate",
+        "records/key_conflicts.py",
+        "holder_kind in job.own_kinds",
+        "True",
+        "tests/integration/api/test_key_rules.py::test_duplicate_of_another_kind_raises_or_is_stored_as_failed[schedules.put]",
+    ),
+    Protection(
+        "a pruned job's key is kept",
+        f"{_SQL}/retention/delete_jobs.sql",
+        "j.unique_mode = 'always'",
+        "false",
+        "tests/behaviour/storage/test_kept_keys.py::test_key_outlives_its_job[postgres]",
+    ),
+    Protection(
+        "a pruned job's key is written before the journal hides the job",
+        "storage/journal/store/kept_keys.py",
+        "        return []",
+        "        pass",
+        "tests/behaviour/storage/test_kept_keys.py::test_job_stays_while_its_key_cannot_be_written",
+    ),
+    Protection(
+        "a serial job's wait counts toward expires",
+        "records/lines.py",
+        "due_at -= timedelta(milliseconds=turn_ms - due_ms)",
+        "pass",
+        "tests/integration/api/test_key_rules.py::test_wait_for_the_turn_counts_toward_expires[enqueue]",
+>>>>>>> Stashed changes
     ),
     Protection(
         "claim-round fence",

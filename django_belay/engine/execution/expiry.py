@@ -8,6 +8,8 @@ from django_belay.contract.job import Job
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.parsing.cron import ON_TIME
+from django_belay.records.lines import get_due_at
+from django_belay.records.reserved import CLEANUP
 
 
 def has_expired(run: Run, expires_s: float, services: Services) -> bool:
@@ -15,10 +17,12 @@ def has_expired(run: Run, expires_s: float, services: Services) -> bool:
     job = run.job
     if job.wf_deps:  # The time at which dependencies were satisfied is not stored.
         return False
-    due = max(job.ready_at or job.inserted_at, job.inserted_at)
+    if job.kind.startswith(CLEANUP):  # It has its original's options, but work must be undone however late.
+        return False
+    due = get_due_at(job)
     missed = _get_missed_time(job, due, run.definition.options.run_after, services)
     # With a frozen clock, is_first is false for a job that is claimed as soon as it is due.
-    is_unstarted = run.is_first or (bool(missed) and job.started_at == run.claimed_at and not job.errors)
+    is_unstarted = job.started_at == run.claimed_at and not job.errors
     return is_unstarted and run.claimed_at - due + missed > timedelta(seconds=expires_s)
 
 

@@ -136,7 +136,7 @@ class JobStorage(Protocol):
 
     @read()
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
-        """Return those of the unique keys and names of serial lines that a job holds."""
+        """Return those of the unique keys and names of serial lines that a job holds, or that are kept for one."""
 
     @read()
     def list_key_holders(self, keys: Sequence[str], names: Sequence[str]) -> list[tuple[str, JSON]]:

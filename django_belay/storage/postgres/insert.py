@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from operator import attrgetter
@@ -14,6 +15,7 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, JobNotFound
 from django_belay.records.debounce import is_next
+from django_belay.records.kept_keys import get_kept_name
 from django_belay.records.key_conflicts import check_holder
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
@@ -155,6 +157,7 @@ def _is_plain_unique(job: NewJob) -> bool:
 def _insert_unique(run: Run, job: NewJob, *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
     params = _build_shared_params(job, pokes, now)
     params.update(input=json_text(job.input), unique_key=job.unique_key, unique_mode=job.unique_mode)
+    params["kept_name"] = get_kept_name(job.unique_key, job.unique_mode)
     for job_id, state, holder_kind in run("insert_unique", params):
         if holder_kind is None or check_holder(job, job_id, holder_kind, now=now) is None:
             return [Inserted(job_id=job_id, state=state, duplicate=holder_kind is not None)]
@@ -192,7 +195,8 @@ def insert_rows(
             elif holder_id is None:
                 continue
             elif error := check_holder(jobs[n], holder_id, holder_kind, now=now):
-                pending[n] |= {"state": "failed", "errors": [error], "unique_key": None, "unique_mode": None}
+                keyless = replace(jobs[n], unique_key=None, unique_mode=None)
+                pending[n] = _build_row(keyless) | {"state": "failed", "errors": [error]}
             else:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)
         pending = {n: row for n, row in pending.items() if n not in results}
@@ -219,6 +223,8 @@ def _build_row(job: NewJob) -> dict[str, Any]:
         value = getattr(job, name)
         if value is not None and value != ():
             row[name] = value
+    if kept_name := get_kept_name(job.unique_key, job.unique_mode):
+        row["kept_name"] = kept_name
     return row
 
 

@@ -1,20 +1,23 @@
-"""The rules for keys and ``meta``, over every way to create a job."""
+"""The rules for keys, ``expires`` and ``meta``, over every way to create a job."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 
 import pytest
 from django.db import transaction
+from django.test import TestCase
 
-from django_belay import Batch, Debounce, Shared, Unique, client, job, schedules
+from django_belay import Batch, Debounce, Shared, Unique, client, job, schedules, step
 from django_belay.exceptions import ConfigurationError, InvalidInput, InvalidWorkflow, KeyConflict
-from django_belay.testing import simulated_time
+from django_belay.records.retention import RetentionPolicy
+from django_belay.testing import drain, simulated_time
 from django_belay.workflows import call_kind
 from tests.integration.api.entry_points import exceptions
 from tests.integration.api.entry_points.cell import Cell
 from tests.integration.api.entry_points.ways import WAYS
+from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.usefixtures("restore_registry")
 
@@ -165,7 +168,7 @@ def test_shared_key_makes_the_call_a_duplicate(way, clock):
 @pytest.mark.django_db
 def test_schedule_stores_that_its_key_is_shared():
     holder, report = hold("nightly", 0), job(kind="keys.report")(lambda: None)
-    schedules.put("report", "@daily", report, unique=Shared("nightly", across="kinds"))
+    schedules.put("report", "@hourly", report, unique=Shared("nightly", across="kinds"))
     assert schedules.get("report").options == {"unique": {"key": "nightly", "across": ["kinds"]}}
     assert schedules.run_now("report") == holder
 
@@ -215,6 +218,112 @@ def test_conflict_inside_atomic_is_raised_or_stored(has_commit, request):
 def test_invalid_declaration_is_refused(options):
     with pytest.raises(ConfigurationError, match=next(iter(options))):
         job(kind="keys.invalid", **options)(lambda: None)
+
+
+# Keys that outlive their jobs
+
+
+def prune(clock):
+    clock.advance(timedelta(days=30))
+    return storage().prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now())
+
+
+@over_ways(lambda way: honours(way, "unique within"))
+def test_always_key_outlives_its_job(way, clock):
+    cell, error = create(way, clock, unique=Unique("event-1", scope="always"))
+    job_id = cell.work().id
+    assert prune(clock)
+    assert (error, cell.list_rows()) == (None, [])
+    if way.family == "task":
+        from django_belay.tasks_backend._run import find_task
+
+        assert find_task(cell.kind).enqueue().status == "SUCCESSFUL"
+    else:
+        with suppress(InvalidWorkflow):
+            way.create(cell)
+        handle = cell.enqueue_again()
+        assert (handle.id, handle.state, handle.duplicate) == (job_id, "succeeded", True)
+    assert cell.list_rows() == []
+
+
+@pytest.mark.django_db
+def test_kept_key_is_found_under_a_former_kind(clock):
+    always = Unique(scope="always")
+    first = job(kind="keys.before", unique=always)(lambda event: None).enqueue("a")
+    drain()
+    assert prune(clock) == 1
+    renamed = job(kind="keys.after", aliases=["keys.before"], unique=always)(lambda event: None)
+    assert renamed.enqueue("a") == first
+    assert not renamed.enqueue("b").duplicate
+
+
+# Serial jobs that expire
+
+
+@over_ways(lambda way: honours(way, "serial"))
+def test_wait_for_the_turn_counts_toward_expires(way, clock):
+    for wait, state in ((599, "succeeded"), (601, "cancelled")):
+        first = job(kind=f"keys.first{wait}", queue="idle", run_after="9d", serial="line")(
+            lambda: None
+        ).enqueue()
+        lateness = 9 * 3_600 if way is WAYS["schedule that catches up"] else 0
+        cell, error = create(way, clock, serial="line", expires=600 + lateness)
+        assert (error, cell.row.state) == (None, "held")
+        clock.advance(wait)
+        with cell.commit_callbacks():
+            first.cancel()
+        assert (cell.work(after=0).state, cell.runs) == (state, state == "succeeded")
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("change", ["run_after", "reschedule", "retry", "continuation"])
+def test_expires_counts_from_when_a_serial_job_is_due(change, clock):
+    @job(kind="keys.late", serial="line", expires=600)
+    def late(ctx, continues=False):
+        if continues:
+            clock.advance(400)
+            ctx.continue_as_new()
+
+    first = job(kind="keys.first", run_after="9d", serial="line")(lambda: None).enqueue()
+    handle = late.using(run_after=300 if change == "run_after" else None).enqueue(change == "continuation")
+    clock.advance(500 if change == "continuation" else 800)
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        first.cancel()
+    clock.advance(1)
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        if change == "reschedule":
+            handle.reschedule(1)
+        elif change == "retry":
+            drain()
+            assert handle.refresh().state == "cancelled"
+            handle.retry()
+    clock.advance(1)
+    drain()
+    assert handle.refresh().state == "succeeded"
+
+
+undone = []
+
+
+@step
+def undo() -> None:
+    undone.append(True)
+
+
+@pytest.mark.django_db
+def test_cleanup_job_does_not_expire(clock):
+    @job(kind="keys.aborts", serial="line", expires=60)
+    def aborts(ctx):
+        ctx.on_abort(undo)
+        ctx.fail("No.")
+
+    undone.clear()
+    aborts.enqueue()
+    drain(limit=1)
+    assert not undone
+    clock.advance(600)
+    drain()
+    assert undone
 
 
 # meta and call_kind()

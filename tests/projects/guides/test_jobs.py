@@ -231,6 +231,7 @@ def test_debounce(guide):
         True,
         False,
     ]
+    assert guide("pay_by_card.enqueue(7) == pay_by_invoice.enqueue(7)") is True
     guide.execute("drafts = [save_draft.enqueue(7, text) for text in ('Hel', 'Hello')]")
     assert guide("drafts[0].refresh().job.input") == {"user_id": 7, "text": "Hello"}
 

@@ -25,6 +25,7 @@ from .capacity import JOB_BYTES
 from .control import apply_action
 from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
+from .kept_keys import find_kept_key
 from .lines import merge_call
 from .operations import atomic
 from .read import ReadOperations
@@ -192,16 +193,15 @@ class Inserter:
         holder = self._find_key_holder(job)
         error = None
         if holder is not None:
-            duplicate = self._describe_holder(holder)
-            if job.own_kinds:
-                error = check_holder(job, duplicate.job_id, txn.get(holder)["kind"], now=txn.now)
+            duplicate, kind = holder
+            error = check_holder(job, duplicate.job_id, kind, now=txn.now)
             if error is None:
                 return duplicate
             job = replace(job, unique_key=None, unique_mode=None)
         if job.cron_name is not None and job.cron_slot is not None:
             slot = (job.cron_name, floor_ms(job.cron_slot))
-            if (holder := self._slots.get(slot) or txn.indexes.find_slot(*slot)) is not None:
-                return self._describe_holder(holder)
+            if (holder_id := self._slots.get(slot) or txn.indexes.find_slot(*slot)) is not None:
+                return self._describe_holder(holder_id)
         id_map = txn.memory.ids
         if reserved is None and not self._has_serial_jobs and get_serial_key(job.meta):
             self._has_serial_jobs = True
@@ -227,8 +227,8 @@ class Inserter:
         first_id = get_first_id(row_to_job(held)) if (held := txn.indexes.open.get(holder)) else holder
         return Inserted(job_id=first_id if txn.has(first_id) else holder, state=state, duplicate=True)
 
-    def _find_key_holder(self, job: NewJob) -> int | None:
-        """Return the ID of the job that already has this job's unique key (§5.2)."""
+    def _find_key_holder(self, job: NewJob) -> tuple[Inserted, str] | None:
+        """Return the job that already has this job's unique key (§5.2), and its kind if that matters."""
         key, indexes = job.unique_key, self._txn.indexes
         holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
@@ -236,13 +236,14 @@ class Inserter:
         elif key is not None and job.unique_mode in WINDOWED:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
         if holder_id is None:
-            return None
+            kept = find_kept_key(self._txn, key, job.unique_mode)
+            return (Inserted(kept["id"], "succeeded", duplicate=True), kept["kind"]) if kept else None
         if self.get_state(holder_id) is None:
             raise Conflict(
                 f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted. "
                 f"Restart the owner of the journal at {self._txn.memory.journal.path} to rebuild its indexes."
             )
-        return holder_id
+        return self._describe_holder(holder_id), self._txn.get(holder_id)["kind"] if job.own_kinds else ""
 
     def get_state(self, job_id: int) -> State | None:
         """Return a job's state. Include pruned jobs, so that a resent request doesn't insert them again."""

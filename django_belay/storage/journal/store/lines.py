@@ -11,7 +11,7 @@ from django_belay.contract.outcome import Cancelled, apply_outcome
 from django_belay.contract.state import TERMINAL
 from django_belay.records.debounce import current_key, get_due_time, is_debounced, next_key
 from django_belay.records.lines import HAS_TURN, WAITS, get_serial_key
-from django_belay.records.reserved import ABORTED_SCOPE, DELAYS_KEY, FIRST_KEY
+from django_belay.records.reserved import ABORTED_SCOPE, DELAYS_KEY, FIRST_KEY, SERIAL_TURN_KEY
 
 from . import transitions
 from .indexes import get_place
@@ -74,7 +74,11 @@ def _advance_serial(txn: Transaction, key: str, changed: Sequence[Row] = ()) -> 
     places += islice((place for place in txn.indexes.lines.get(key, ()) if place[1] not in txn.rows), 1)
     rank, job_id = min(places, default=(HAS_TURN, 0))
     if rank != HAS_TURN and not (rank == WAITS and _find_awaited_cleanup(txn, key)):
-        _release(txn, txn.edit(txn.get(job_id)))
+        job = txn.edit(txn.get(job_id))
+        due_ms = job["ready_at"]
+        if job["started_at"] is None and due_ms is not None and due_ms < txn.now_ms:
+            job["meta"] = {**job["meta"], SERIAL_TURN_KEY: [due_ms, txn.now_ms]}
+        _release(txn, job)
 
 
 def _find_awaited_cleanup(txn: Transaction, key: str) -> int | None:

@@ -18,6 +18,7 @@ from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, Queu
 from django_belay.storage.base.declarations import read
 
 from .inboxes import find_last_job, list_links
+from .kept_keys import find_kept_key
 from .operations import Operations, locked
 from .retention import find_cleanups
 from .row import Row, row_to_job, unpack
@@ -87,6 +88,7 @@ class ReadOperations(Operations):
             if key in indexes.open_keys
             or key.removeprefix(SERIAL_LINE) in indexes.lines
             or indexes.find_retained_key(key)
+            or find_kept_key(txn, key, "always")
         ]
 
     @locked

@@ -29,6 +29,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from .finished import FinishedJob
 from .inboxes import find_last_job
 from .indexes import RETRIABLE
+from .kept_keys import keep_keys
 from .memory import Memory
 from .old_failures import find_unresolved_kind
 from .prune_cursor import PruneCursor
@@ -71,7 +72,7 @@ def prune_jobs(
     for state, period in policy.list_expiring(only):
         read_expired = partial(read, state, floor_ms(now - period))
         unneeded = cursors[state].find_unneeded(read_expired, partial(must_keep, period))
-        for job in islice(unneeded, limit - pruned):
+        for job in keep_keys(memory, islice(unneeded, limit - pruned), now=now):
             memory.prune(job)
             pruned += 1
     return pruned

@@ -1,5 +1,5 @@
 -- insert_jobs · contract §5.1, §5.2 · belay_jobs_unique_incomplete_idx, belay_jobs_unique_window_idx,
--- belay_jobs_cron_slot_idx
+-- belay_jobs_cron_slot_idx, belay_signals primary key
 -- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
@@ -16,13 +16,13 @@ WITH given AS MATERIALIZED (
         max_attempts int, partition_key text, ready_at timestamptz, workflow_id text,
         wf_name text, wf_deps text[], wf_ignore text[], cron_name text,
         cron_slot timestamptz, unique_key text, unique_mode text, parent_id bigint,
-        budget_usd_micros bigint, budget_tokens bigint, errors jsonb)
+        budget_usd_micros bigint, budget_tokens bigint, errors jsonb, kept_name text)
     ) WITH ORDINALITY AS g (
       kind, queue, input, meta, state, priority,
       max_attempts, partition_key, ready_at, workflow_id,
       wf_name, wf_deps, wf_ignore, cron_name,
       cron_slot, unique_key, unique_mode, parent_id,
-      budget_usd_micros, budget_tokens, errors, n)
+      budget_usd_micros, budget_tokens, errors, kept_name, n)
    WHERE {same_job}
      AND (SELECT j.id FROM belay_jobs AS j, generate_series(1, (SELECT 1))
            WHERE j.workflow_id = ANY (ARRAY[(SELECT %(new_workflow)s::text)]) ORDER BY j.workflow_id LIMIT 1) IS NULL
@@ -41,6 +41,8 @@ drawn AS MATERIALIZED (
         WHERE g.unique_mode IN ('window', 'always') AND j.unique_key = ANY (ARRAY[g.unique_key])
           AND j.unique_mode IN ('window', 'always')
         ORDER BY j.unique_key LIMIT 1)
+      UNION ALL
+      (SELECT j.id, j.state, j.kind FROM (SELECT g.kept_name) AS kept (name), LATERAL ({kept_key}) AS j)
       UNION ALL
       (SELECT j.id, j.state, g.kind FROM belay_jobs AS j
         WHERE g.cron_name IS NOT NULL AND j.cron_name = g.cron_name AND j.cron_slot = g.cron_slot

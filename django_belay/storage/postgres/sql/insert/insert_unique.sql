@@ -1,11 +1,14 @@
--- insert_unique · contract §5.1, §5.2, §9.2 · belay_jobs_unique_window_idx
+-- insert_unique · contract §5.1, §5.2, §9.2 · belay_jobs_unique_window_idx, belay_signals primary key
 -- Insert one job whose unique mode is 'window' or 'always', or return its key's holder, with its kind. This is much cheaper
 -- to plan and to start than insert_jobs. Returns no row after a conflict with a job that it cannot see.
 -- The lookup steers the planner as _held_calls.sql does, because a plan made for a small table would scan it.
 WITH holder AS (
-  SELECT j.id, j.state, j.kind FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+  (SELECT j.id, j.state, j.kind FROM belay_jobs AS j, generate_series(1, (SELECT 1))
    WHERE j.unique_key = ANY (ARRAY[(SELECT %(unique_key)s::text)]) AND j.unique_mode IN ('window', 'always')
-   ORDER BY j.unique_key LIMIT 1
+   ORDER BY j.unique_key LIMIT 1)
+  UNION ALL
+  (SELECT j.id, j.state, j.kind FROM (SELECT (SELECT %(kept_name)s::text)) AS kept (name), LATERAL ({kept_key}) AS j)
+  LIMIT 1
 ),
 added AS (
   INSERT INTO belay_jobs (

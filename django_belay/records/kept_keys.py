@@ -1,0 +1,43 @@
+"""The unique keys that outlive their jobs, because ``scope="always"`` means forever (§5.2).
+
+When a job that succeeded with such a key is pruned, a signal in ``KEPT_KEY_SCOPE`` takes over the key. It is named by a
+digest, because a key can be personal data, and has the job's ID and kind. It has no timestamp, so no SDK prunes it.
+
+Keep this module in sync with ``_kept_key.sql`` and ``delete_jobs.sql``.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from django_belay.contract.job import JSON
+from django_belay.records.messages import digest
+from django_belay.records.reserved import (
+    BEAT_RUN,
+    CELERY_TASK,
+    CLEANUP,
+    ENQUEUED,
+    KEPT_KEY_SCOPE,
+    ON_FAILURE_KEY,
+    SPAWN,
+)
+
+#: The keys that this app gives to jobs. None of them recurs after its job is gone, and there is no end of them.
+INTERNAL_KEYS: Final = (SPAWN, ENQUEUED, CLEANUP, ON_FAILURE_KEY, CELERY_TASK, BEAT_RUN)
+
+
+def get_kept_name(unique_key: str | None, unique_mode: str | None) -> str | None:
+    """Return the name under which a key is kept after its job has succeeded, or ``None`` if it is not kept."""
+    if unique_mode != "always" or unique_key is None or unique_key.startswith(INTERNAL_KEYS):
+        return None
+    return digest(unique_key)
+
+
+def describe_kept_key(name: str, job_id: int, kind: str) -> dict[str, JSON]:
+    """Return the columns of the signal that keeps a job's key."""
+    return {
+        "scope": KEPT_KEY_SCOPE,
+        "name": name,
+        "payload": {"id": job_id, "kind": kind},
+        "inserted_at": None,
+    }
