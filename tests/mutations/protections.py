@@ -35,7 +35,6 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_ack.py::test_ack_with_wrong_attempt_is_stale",
     ),
     Protection(
-<<<<<<< Updated upstream
         "a plain thread's steps are recorded",
         "engine/durable/pools.py",
         "    cpython.patch_thread_start(start)\n",
@@ -83,7 +82,8 @@ PROTECTIONS: Final = (
         "self.divergences.note(problem, callbacks.CURE)",
         "pass",
         "tests/integration/api/test_step_callbacks.py::test_lost_callback_freezes_the_job_until_a_person_accepts_that[atomic_step]",
-=======
+    ),
+    Protection(
         "a key's placeholder is refused",
         "engine/enqueueing/rows.py",
         "self._keys.refuse_placeholders(name, key, value)",
@@ -117,7 +117,6 @@ PROTECTIONS: Final = (
         "due_at -= timedelta(milliseconds=turn_ms - due_ms)",
         "pass",
         "tests/integration/api/test_key_rules.py::test_wait_for_the_turn_counts_toward_expires[enqueue]",
->>>>>>> Stashed changes
     ),
     Protection(
         "claim-round fence",
