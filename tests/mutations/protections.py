@@ -804,4 +804,32 @@ PROTECTIONS: Final = (
         "",
         "tests/behaviour/engine/test_key_records.py::test_key_can_be_read_after_the_run_without_a_write",
     ),
+    Protection(
+        "approvals: a repeated answer does not decide the next request",
+        "approvals.py",
+        "sum(one.name.startswith(REQUEST) for one in steps) > 1",
+        "len(matches) > 1",
+        "tests/integration/api/test_approvals.py::test_repeated_answer_does_not_decide_the_next_request",
+    ),
+    Protection(
+        "bulk: an action runs when it is called",
+        "bulk.py",
+        "return list(apply(Erase(), jobs, limit=limit))",
+        "return apply(Erase(), jobs, limit=limit)",
+        "tests/integration/api/test_action_table.py::test_bulk_has_a_function_that_acts_even_if_its_result_is_unused",
+    ),
+    Protection(
+        "outbox: a replaced database is noticed",
+        "db/outbox/relay.py",
+        "bool(cursors) and not delivered",
+        "False",
+        "tests/projects/test_outbox.py::test_jobs_wait_for_a_decision_if_the_database_is_replaced[sqlite]",
+    ),
+    Protection(
+        "chunks: locales are not mixed",
+        "engine/chunk_run.py",
+        "else (schema, locale)",
+        "else (schema, None)",
+        "tests/projects/test_call_context.py::test_locale_in_each_kind_of_job",
+    ),
 )
