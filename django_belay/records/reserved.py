@@ -87,7 +87,7 @@ AWAIT = _step("$await:<signal>:<n>", "A wait's outcome or, with `:until`, its de
 CHILDREN_WAIT = _step("$await:$children:<n>:until", "The awaited spawns. A fork cannot start here.")
 CLEAR = _step("$clear:<signal>:<n>", "The job cleared a signal.", _CALL)
 STARTED = _step("$started:<call>", "A `@step` call or a task began to make durable calls.", _CALL, _HIDDEN)
-FAILED = _step("$failed:<call>", "The job caught the error of a `@step` call, or cancelled the call.", _CALL)
+FAILED = _step("$failed:<call>", "The job caught the error of a step, or cancelled the call.", _CALL)
 RETRY = _step("$retry:<call>:<n>", "A step's failed attempt and the end of its backoff.", _CALL, _NOT_FORKED)
 NESTED = _step("$nested:<call>", "A link from a `ctx` call inside a step to its record.", _HIDDEN)
 CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a digest of its input.", _HIDDEN)
@@ -95,7 +95,7 @@ SPAWN_INPUT = _step("$nested:$spawn:input:<name>", "A digest of a spawn's kind a
 #: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
 TRANSACTION = _step("$transaction:<step>:<n>", "A step ran inside a transaction.", _HIDDEN)
-SAVED = _step("$saved:<step>:<n>", "The fields that a `ctx.step()` set on new model instances.", _HIDDEN)
+SAVED = _step("$saved:<step>:<n>", "A `ctx.step()` call's arguments and its changes to them.", _HIDDEN)
 PATCH = _step("$patch:<name>", "The result of `patched()`.")
 CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)
 CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job continued after.", _HIDDEN)
@@ -120,9 +120,7 @@ CALL_KEY = _step(
     _NOT_FORKED,
 )
 GAP = _step("$sharing:gap", "A restored journal may lack some of the job's records.", _HIDDEN, _NOT_FORKED)
-RAISED = _step(
-    "$sharing:raised:<step>", "The job continued after a `ctx.step()` call raised.", _HIDDEN, _NOT_FORKED
-)
+RAISED = _step("$sharing:raised:<step>", "A `ctx.step()` raised. Only 1.5 wrote it.", _HIDDEN, _NOT_FORKED)
 CALLBACK = _step(
     "$sharing:callback:<n>",
     "A step's `on_commit()` callback failed or, with `:done`, then succeeded.",

@@ -80,7 +80,7 @@ JOBS = """
     def polls_with_inner_steps(ctx):
         for number, name in enumerate(("first", "go", "end", "never")):
             with suppress(LookupError):
-                return ctx.step("poll", lambda: [request(number), check()][1])
+                return ctx.step("poll", lambda: [request(number), {3: "ready"}[number]][1])
             wait(ctx, name)
 
     JOBS = (compares, appends, numbers, saves, polls, polls_with_inner_steps)
