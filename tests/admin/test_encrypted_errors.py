@@ -119,7 +119,7 @@ def parent(ctx):
     except JobFailed as error:
         seen.append(error.errors[-1]["error"])
         logger.exception("The child job has failed.")
-    ctx.sleep("1h")
+    ctx.sleep("pause", "1h")
     ctx.call(run, "fail", IBAN)
 
 
@@ -194,6 +194,7 @@ def test_plain_parent_can_read_the_error_but_stores_no_copy():
     handle = parent.enqueue()
     assert IBAN not in read_storage(drain(with_scheduled=True).job_ids)
     assert (handle.refresh().state, set(seen)) == ("failed", {f"{IBAN} is closed"})
+    assert handle.job.errors[-1]["error"].endswith("failed on attempt 1 of 1: (encrypted)")
 
 
 def test_erasing_a_child_job_removes_the_encrypted_error_of_its_parent():
