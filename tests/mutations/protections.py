@@ -331,7 +331,7 @@ PROTECTIONS: Final = (
     Protection(
         "accident model: no child job before an unanswered call",
         "engine/durable/children/child_calls.py",
-        "job_run.refusals.check_job(description)",
+        "ChildJobs(job_run).check_new(description)",
         "pass",
         "tests/integration/api/test_recovery_model.py::test_only_a_decision_undoes_work[142]",
     ),
@@ -436,7 +436,7 @@ PROTECTIONS: Final = (
     Protection(
         "paid twice: no child job before an unanswered call",
         "engine/durable/children/child_calls.py",
-        "job_run.refusals.check_job(description)",
+        "ChildJobs(job_run).check_new(description)",
         "pass",
         "tests/integration/api/test_repeated_work.py::TestUnanswered::test_job_freezes_until_the_change_is_reverted[call]",
     ),
