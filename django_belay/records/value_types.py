@@ -57,7 +57,7 @@ def describe_types(value: Any) -> Any:
             zone = getattr(getattr(value, "tzinfo", None), "key", None) if tag == "datetime" else None
             return f"{tag} {zone}" if zone else tag
     tag = next((tag for tag, cls in _COLLECTIONS.items() if isinstance(value, cls)), "dict")
-    items = value if isinstance(value, list | tuple | dict) else to_json_type(value)
+    items: Any = value if isinstance(value, list | tuple | dict) else to_json_type(value)
     runs: dict[Any, list[int]] = {}
     for index, item in enumerate(items.values() if tag == "dict" else items):
         types = describe_types(item)

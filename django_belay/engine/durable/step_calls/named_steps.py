@@ -54,7 +54,8 @@ def _bind(
 ) -> dict[str, Any]:
     """Return a call's arguments by parameter, including those of a ``partial()`` and a model instance's ``self``."""
     if type(function) is partial:
-        function, args, kwargs = function.func, (*function.args, *args), {**function.keywords, **kwargs}
+        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        function = function.func
     values = {"self": function.__self__} if inspect.ismethod(function) and is_model(function.__self__) else {}
     if not (args or kwargs or ignored):  # Reading a signature is slow.
         return values
