@@ -25,8 +25,8 @@ def install() -> None:
     """Wrap the methods that send tasks, unless that has been done."""
     Celery.send_task = _record(Celery.send_task, _describe_task)
     for canvas in (group, chord, type(chain())):
-        owner = next(base for base in canvas.__mro__ if "apply_async" in vars(base))
-        owner.apply_async = _record(owner.apply_async, _describe_canvas)  # type: ignore[attr-defined]
+        owner: Any = next(base for base in canvas.__mro__ if "apply_async" in vars(base))
+        owner.apply_async = _record(owner.apply_async, _describe_canvas)
 
 
 def _record(method: Callable[..., Any], describe: Callable[..., running.Task]) -> Callable[..., Any]:
