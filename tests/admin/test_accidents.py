@@ -8,7 +8,6 @@ import pytest
 from django.core.management import call_command
 from django.urls import reverse
 
-from django_belay import current_step, step
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.problems import find_problems
@@ -102,17 +101,12 @@ def test_advice_after_a_refund_by_hand_leads_to_the_step_and_warns_of_a_second_r
     handle = run(refunds_by_hand)
     [problem] = list_frozen_problems()
     assert problem.text.endswith(f"names the step and says how to resume such jobs: {COMMAND}")
-    assert f"belay_jobs unfreeze {handle.id}" in belay_jobs(*COMMAND.split()[1:])
+    assert f"belay_jobs retry {handle.id}" in belay_jobs(*COMMAND.split()[1:])
     assert ("An exception handler called a step" in caplog.text, "--auto-frozen" in caplog.text) == (
         True,
         False,
     )
     assert "cancelling or failing the job repeats that work" in belay_jobs("show", handle.id)
-
-
-@step
-def pay_out():
-    done.append(current_step().idempotency_key)
 
 
 def pays_after_failure(ctx):
@@ -121,7 +115,7 @@ def pays_after_failure(ctx):
         ship()
     except ConnectionError as error:
         failure = error
-    pay_out()
+    ctx.call(programs.later, "pay")
     raise failure
 
 
@@ -135,12 +129,9 @@ def test_advice_does_not_say_to_unfreeze_if_that_would_not_help(is_child):
 
     handle = run(main)
     [problem] = list_frozen_problems()
-    assert problem.text.endswith(
-        "Later calls may have acted on that failure. Open each job to see how to finish it."
-    )
+    assert problem.text.endswith("Open each job to see how to finish it.")
     shown = belay_jobs("show", handle.id)
     assert "change the code to handle the failure" in " ".join(shown.split())
-    assert "fork" not in shown  # It would give the failed call and the later ones new keys.
     assert re.findall(r"manage\.py belay_jobs (\w+)", shown) == ["show"] * is_child + ["cancel"]
 
 

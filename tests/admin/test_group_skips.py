@@ -43,7 +43,7 @@ def describe(results):
 
 
 async def collect(results):
-    return [result async for result in results]
+    return await results
 
 
 def from_list(browser, action, **data):
@@ -317,8 +317,8 @@ def test_retry_with_children_ignores_the_compensations_that_it_prevents():
     assert states(root, child) == ["ready", "ready"]
 
 
-@pytest.mark.parametrize("names_step", [False, True])
-def test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_its_own_error_names_one(names_step):
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_it_is_retried_by_its_id(is_retried):
     def run_as_worker(pk, outcome):
         client.move(pk, queue="by hand")
         [job] = claim(store(), conf.clock(), queue="by hand")
@@ -330,12 +330,12 @@ def test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_its_own_err
     [spawned] = client.list_jobs(kind=KIND)
     run_as_worker(spawned.id, Failed(error={"error": "down", HANDLER_STEP: "give_back"}))
     entry = {"error": "down", ACCIDENT: True, DIFFERENCE: "."}
-    run_as_worker(parent.id, Frozen(error={**entry, HANDLER_STEP: "give_back"} if names_step else entry))
+    run_as_worker(parent.id, Frozen(error={**entry, HANDLER_STEP: "give_back"}))
     down.clear()
-    parent.unfreeze()
+    parent.retry() if is_retried else parent.unfreeze()
     drain(with_scheduled=True)
     assert (parent.refresh().state, "ship" in done) == (
-        ("succeeded", True) if names_step else ("paused", False)
+        ("succeeded", True) if is_retried else ("paused", False)
     )
 
 
@@ -370,7 +370,7 @@ def test_job_that_a_handler_froze_ships_only_once_a_person_has_chosen_it(where):
         drain(with_scheduled=True)
     assert (handle.refresh().state, "ship" in done) == ("paused", False)
     assert "called step 'do'" in output
-    belay_jobs("unfreeze", handle.id)
+    belay_jobs("retry", handle.id)
     drain(with_scheduled=True)
     assert (handle.refresh().state, done.count("ship"), "refund" in done) == ("succeeded", 1, False)
 

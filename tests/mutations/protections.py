@@ -599,7 +599,7 @@ PROTECTIONS: Final = (
         "engine/durable/children/failed_children.py",
         " if unfreezing.get_handler_step(outcomes[pk].errors) is None",
         "",
-        "tests/admin/test_group_skips.py::test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_its_own_error_names_one",
+        "tests/admin/test_group_skips.py::test_unfrozen_parent_retries_a_child_with_a_handler_step_only_if_it_is_retried_by_its_id",
     ),
     Protection(
         "retention: a problem is kept",

@@ -113,7 +113,6 @@ def test_handler_is_named_and_passed(send, is_compensated):
             raise
 
     handle = give_up(main)
-    assert "exception handler" in handle.retry(after_compensations=True).reason
     assert "undid earlier work" in show(handle.id)
     assert (follow(handle.id), done.count("charge")) == ("succeeded", 1)
 

@@ -158,7 +158,8 @@ def test_errors_do_not_advise_an_earlier_fork():
     assert handle.retry(after_compensations=True).reason.endswith(f'see "belay_jobs show {handle.id}"')
     programs.failures.clear()
     handle = give_up(after_handler)
-    assert "could repeat step 'rent#1'" in handle.retry().reason
+    with pytest.raises(InvalidInput, match="could repeat step 'rent#1'"):
+        handle.fork()
 
 
 def test_fork_that_repeats_final_work_is_reported(caplog):
