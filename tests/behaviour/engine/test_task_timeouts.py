@@ -116,7 +116,9 @@ def test_retry_runs_a_named_step_that_a_timeout_cancelled_unless_that_was_handle
         limit, delay = (0.03, 60) if ctx.attempt == 1 or is_handled else (60, 0)
         try:
             async with asyncio.timeout(limit):
-                return await asyncio.gather(ctx.step("fetch", lambda: asyncio.sleep(delay, "page")))
+                return await asyncio.gather(
+                    ctx.step("fetch", asyncio.sleep, delay, "page", ignore_args=["delay"])
+                )
         except TimeoutError:
             if not is_handled:
                 raise
