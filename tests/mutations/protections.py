@@ -357,11 +357,11 @@ PROTECTIONS: Final = (
         "tests/integration/api/test_recovery_model.py::test_only_a_stated_decision_undoes_an_order[39]",
     ),
     Protection(
-        "incident model: a group skips a job whose handler called a step",
+        "handlers: a group skips a job whose handler called a step",
         "storage/base/group_skips.py",
         "job if is_stopped else ",
         "",
-        "tests/integration/api/test_recovery_model.py::test_only_a_stated_decision_undoes_an_order[97]",
+        "tests/integration/api/test_handlers.py::test_error_without_a_record_is_final[step]",
     ),
     Protection(
         "incident model: a cleanup reports the work of child jobs",
@@ -463,7 +463,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "paid twice: a handler can't catch the refusal",
-        "engine/durable/calls/refusals.py",
+        "engine/durable/calls/matching.py",
         "class Refused(Interrupt):",
         "class Refused(Exception):",
         "tests/integration/api/test_repeated_work.py::TestUnanswered::test_job_freezes_until_the_change_is_reverted[pay_by_other_means]",
