@@ -19,7 +19,8 @@ def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return await sync_to_async(function)(*args, **kwargs)
 
-    _set_name_and_doc(call, function)
+    call.__name__ = call.__qualname__ = f"a{function.__name__}"
+    call.__doc__ = f"Async variant of ``{function.__name__}()``."
     return call
 
 
@@ -32,8 +33,3 @@ def make_async_method(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any,
         return result
 
     return make_async(call)
-
-
-def _set_name_and_doc(call: Callable[..., Any], function: Callable[..., Any]) -> None:
-    call.__name__ = call.__qualname__ = f"a{function.__name__}"
-    call.__doc__ = f"Async variant of ``{function.__name__}()``."

@@ -127,10 +127,9 @@ def last_savepoint_number(connection: Any) -> int:
     return int(connection.savepoint_state)
 
 
-def list_commit_callbacks(connection: Any, *, outside: str | None = "", start: int = 0) -> list[Callback]:
+def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[Callback]:
     """Return the pending ``on_commit()`` callbacks, except those added inside the savepoint ``outside``."""
-    entries = connection.run_on_commit[start:]
-    return [callback for savepoints, callback, _ in entries if outside not in savepoints]
+    return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
 
 
 def get_commit_callbacks_token(connection: Any) -> object:

@@ -1,7 +1,7 @@
 """The record of a job that has stopped, because it made durable calls after an error. See ``engine.durable.failures``.
 
 It is the value of the ``UNDONE`` step of a failed job, and of a ``HELD`` step of a frozen one. A retry by the job's ID
-renames the first to ``FORCED`` and copies the second there. Later runs read it there.
+turns either into a ``FORCED`` step, which later runs read.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class HandledError:
         can_force: Whether a retry by the job's ID may run the failed call again.
         fork_point: Otherwise, the call to fork from, if one is known.
         reopened: The records that no longer count after that retry. Earlier releases left it out after a decision.
-        is_decision: Whether the job has stopped by one.
+        is_decision: Whether its error is a decision.
     """
 
     calls: Sequence[str] = ()

@@ -103,12 +103,12 @@ class CallSequence:
         submitted_at: The monotonic time at which the sequence's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
         batch: The number of the first call that was made since one last started, or 0.
-        bypassed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
+        bypassed: The numbers of the calls that a retry by ID has passed over, and that a handler can still replay.
         counts: The number of other calls so far, by name, and of equal ``@step`` calls.
         tasks: The paths of the tasks that the sequence has created.
         handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
         handling: What the code that started the sequence's task or thread was handling.
-        has_ended: Whether the sequence's call in a thread pool has.
+        has_ended: Whether the sequence is a call in a thread pool that has ended.
         is_legacy: Whether the run's history was started under version 1 of the rules.
         numbers_tasks: Whether asyncio tasks are numbered when they are created. Otherwise each is named after
             its first durable call.

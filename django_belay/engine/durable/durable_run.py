@@ -73,34 +73,10 @@ class DurableRun:
     """
 
     __slots__ = (
-        "_calls",
-        "_continuation",
-        "_coordinators",
-        "_ending",
-        "_failures",
-        "_pinned_services",
-        "_process_services",
-        "_tokens",
-        "awaited_ids",
-        "caller",
-        "contexts",
-        "debits",
-        "failed_s",
-        "has_returned",
-        "has_sorted_keys",
-        "has_stopped_threads",
-        "parked_on",
-        "root",
-        "run",
-        "saved",
-        "sees_schedule",
-        "spawned_at",
-        "started",
-        "succeeded",
-        "threads",
-        "throttles",
-        "url_rule",
-        "variables",
+        "_calls", "_continuation", "_coordinators", "_ending", "_failures", "_pinned_services", "_process_services",
+        "_tokens", "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "has_sorted_keys",
+        "has_stopped_threads", "parked_on", "root", "run", "saved", "sees_schedule", "spawned_at", "started",
+        "succeeded", "threads", "throttles", "url_rule", "variables",
     )  # fmt: skip
 
     def __init__(

@@ -73,7 +73,7 @@ class Ending(NamedTuple):
         retry_at: An extension's choice, which overrides the job's options.
         handled: What the job did after its error, if that stops it. No error is then retried, even one that middleware
             raises instead.
-        fallback_steps: Otherwise, the calls of the handlers that the error has left, and that every run returns to.
+        fallback_steps: If it isn't stopped, the calls of the handlers that the error has left. Every run returns to those.
         is_retry_free: Whether a ``RetryAfter`` snoozes the job instead of consuming the attempt.
         has_advanced: Whether a step has finished since the last failure, which restarts the count of zero delays.
         records: The job's records, unless they are unknown.

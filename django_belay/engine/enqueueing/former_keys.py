@@ -41,8 +41,8 @@ def as_common(key: str, identity: Identity) -> str:
     return common
 
 
-def like(key: str, converted: str) -> str:
-    """Return another form of a former key, which is a ``CommonKey`` if that key is one."""
+def keep_identity(key: str, converted: str) -> str:
+    """Return ``converted``, another form of a former key, with the identity of ``key`` if that is a ``CommonKey``."""
     return as_common(converted, key.identity) if isinstance(key, CommonKey) else converted
 
 

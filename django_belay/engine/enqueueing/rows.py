@@ -28,7 +28,7 @@ from django_belay.contract.json_size import INPUT_SETTING, to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, JsonRules, check_json, dump_jsonb, normalize_json
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.caller.current import current_job_run
-from django_belay.engine.enqueueing.former_keys import like, list_versions, with_former
+from django_belay.engine.enqueueing.former_keys import keep_identity, list_versions, with_former
 from django_belay.engine.enqueueing.identity import note_missing
 from django_belay.engine.enqueueing.keys import CallKeys, Decode
 from django_belay.engine.legacy.inputs import CopiedInput
@@ -268,7 +268,9 @@ class RowBuilder:
             job.unique_mode = "window"
             window = to_timedelta(unique.within)
             key = window_key(key, window=window, now=self._now)
-            former_keys = [like(old, window_key(old, window=window, now=self._now)) for old in former_keys]
+            former_keys = [
+                keep_identity(old, window_key(old, window=window, now=self._now)) for old in former_keys
+            ]
         job.unique_key = with_former(key, {old: old for old in former_keys})
         return job
 
@@ -284,9 +286,9 @@ class RowBuilder:
         replacements = {}
         for old_kind, old_key in self._keys.list_former_kinds_and_keys(debounce.key, key, value):
             old_call = make_call(replace(job, kind=old_kind), old_key, delay=delay, max_delay=max_delay)
-            old_unique_key = like(old_key, str(old_call.unique_key))
+            old_unique_key = keep_identity(old_key, str(old_call.unique_key))
             replacements[old_unique_key] = old_unique_key
-            replacements[like(old_key, current_key(old_unique_key))] = old_unique_key
+            replacements[keep_identity(old_key, current_key(old_unique_key))] = old_unique_key
 
         call = make_call(job, key, delay=delay, max_delay=max_delay)
         call.unique_key = with_former(str(call.unique_key), replacements)
@@ -299,7 +301,9 @@ class RowBuilder:
             return job
         former_keys = self._keys.list_former_keys(self._options.serial, key, value)
         # A former key is in use if its line has a job.
-        replacements = {like(old, SERIAL_LINE + digest_key(old)): digest_key(old) for old in former_keys}
+        replacements = {
+            keep_identity(old, SERIAL_LINE + digest_key(old)): digest_key(old) for old in former_keys
+        }
         serial_key = with_former(digest_key(key), replacements)
         return join_line(replace(job, meta={**job.meta, SERIAL_KEY: serial_key}))
 
@@ -395,7 +399,7 @@ def count_times_from(now: datetime, job: NewJob, options: JobOptions) -> NewJob:
         window = to_timedelta(options.unique.within)
         versions = list_versions(job.unique_key)
         key, *former = (
-            like(one, window_key(one.rpartition("@")[0], window=window, now=now)) for one in versions
+            keep_identity(one, window_key(one.rpartition("@")[0], window=window, now=now)) for one in versions
         )
         job = replace(job, unique_key=with_former(key, {old: old for old in former}))
     return job

@@ -30,7 +30,7 @@ from django_belay.engine.durable.pools import track_pools
 from django_belay.engine.endings.acks import Claim, build_ack
 from django_belay.engine.endings.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.endings.leftovers import release_resources
-from django_belay.engine.enqueueing.shared_keys import warn_about_shared_partition
+from django_belay.engine.enqueueing.shared_partitions import warn_about_shared_partition
 from django_belay.engine.execution.expiry import has_expired
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.run_rules import apply_rules, order_keys

@@ -111,7 +111,7 @@ class TestPartition:
         assert (handle.refresh().state, len(list_shops())) == ("succeeded", 1)
 
     def test_worker_reports_a_moved_job_that_it_cannot_limit(self, caplog, monkeypatch):
-        monkeypatch.setattr("django_belay.engine.enqueueing.shared_keys._checked_partitions", set())
+        monkeypatch.setattr("django_belay.engine.enqueueing.shared_partitions._checked_partitions", set())
         secret = job(kind="keys.secret", encrypted=True)(lambda shop: None)
         secret.using(queue="shops").enqueue("a")
         job(kind="keys.unrelated", queue="shops")(lambda: None).enqueue()
@@ -123,7 +123,7 @@ class TestPartition:
         assert caplog.text.count("share one limit") == 1
 
     def test_worker_reports_a_partition_that_is_set_at_run_time(self, caplog, monkeypatch):
-        monkeypatch.setattr("django_belay.engine.enqueueing.shared_keys._checked_partitions", set())
+        monkeypatch.setattr("django_belay.engine.enqueueing.shared_partitions._checked_partitions", set())
         queues.put("default", partition=("input", "shop"))
         job(kind="keys.secret", encrypted=True)(lambda shop: None).enqueue("a")
         drain()

@@ -1,7 +1,7 @@
 """Number the calls of a job whose failed call a person has run again.
 
 The calls that followed its error keep their numbers, so that new calls get other names and idempotency keys. An equal call
-replays one, so a second failure does not repeat a refund. After a forced retry by 1.5 or earlier, only a handler's does.
+replays one, so a second failure does not repeat a refund. Under an old marker without ``reopened``, only a handler's call does.
 """
 
 from __future__ import annotations
@@ -9,11 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from django_belay.contract.job import Job
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
-from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.records.reserved import SPAWN
 from django_belay.records.step_history import join_path
 
 
@@ -45,15 +42,6 @@ def number_step(history: History, sequence: CallSequence, name: str, arguments: 
             return number
     sequence.steps += 1
     return sequence.steps
-
-
-def warn_if_skipped(history: History, job: Job, call: str) -> None:
-    """Tell the person who forced the retry that a handler's call will return its old result."""
-    if call in history.bypassed and call not in history.reusable:
-        message = (
-            "Job %s (%s) skipped %r, because its exception handler made that call before the forced retry."
-        )
-        worker_log.warning(message, job.id, job.kind, call.removeprefix(SPAWN), extra=job_log_fields(job))
 
 
 def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:

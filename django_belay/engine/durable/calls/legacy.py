@@ -17,9 +17,10 @@ from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import earlier
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.options import MetaSource
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.arguments import without_details
 from django_belay.records.legacy import has_needed_review
-from django_belay.records.reserved import AWAIT, LOCALE_KEY, SCHEMA_KEY, UNIDENTIFIED_KEY
+from django_belay.records.reserved import AWAIT, LOCALE_KEY, SCHEMA_KEY, SPAWN, UNIDENTIFIED_KEY
 from django_belay.records.step_history import read_value, without_until
 
 if TYPE_CHECKING:
@@ -78,3 +79,12 @@ def find_call_under_review(calls: Calls, job: Job, sequence: CallSequence) -> st
     if sequence.parents or not has_needed_review(job) or not earlier.is_alone(calls):
         return None
     return calls.steps.earlier_calls.find_unreached()
+
+
+def warn_if_skipped(history: History, job: Job, call: str) -> None:
+    """Log that a handler's call returns its old result, after a retry with the ``force`` of 1.5 or earlier."""
+    if call in history.bypassed and call not in history.reusable:
+        message = (
+            "Job %s (%s) skipped %r, because its exception handler made that call before the forced retry."
+        )
+        worker_log.warning(message, job.id, job.kind, call.removeprefix(SPAWN), extra=job_log_fields(job))

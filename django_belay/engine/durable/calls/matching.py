@@ -91,7 +91,7 @@ class Calls:
         self.deferred = DeferredRecords(run, steps, root)
         self.handlers = Handlers(steps, self.deferred, may_record=self.cleanup.may_stop)
         self.begun = 0
-        self.repeats: path_checks.Repeats | None = None
+        self.repeats: path_checks.RepeatedInsert | None = None
         self.pool_calls: set[object] = set()
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
@@ -251,9 +251,8 @@ class Calls:
         """Note a ``ctx.step()`` call or a spawn that is about to begin, in case a handler makes it."""
         if self._stop is not None:
             return
-        caller = (
-            None if self.sequence is not self.root else find_caller()
-        )  # A pool thread may not have joined.
+        # A pool thread may not have joined the job yet.
+        caller = find_caller() if self.sequence is self.root else None
         sequence = find_sequence(caller[1] if caller and caller[1].submitted_at else self.sequence)
         if handlers := self.handlers.find(sequence):
             self.handlers.note_call(name, sequence, handlers)

@@ -175,7 +175,7 @@ def check_transaction(calls: Calls) -> None:
 def note_insert(calls: Calls, job: Job, model: str) -> None:
     """Note a row that the job has created outside its steps, at a point that an earlier run may have passed."""
     if later := _find_call_ahead(calls, job):
-        calls.repeats = Repeats(model, later)
+        calls.repeats = RepeatedInsert(model, later)
 
 
 def _find_call_ahead(calls: Calls, job: Job) -> str | None:
@@ -188,7 +188,7 @@ def _find_call_ahead(calls: Calls, job: Job) -> str | None:
     )
 
 
-class Repeats(NamedTuple):
+class RepeatedInsert(NamedTuple):
     """The model of the latest row that a job has created outside its steps, and the call that was ahead."""
 
     model: str

@@ -8,7 +8,7 @@ from typing import Any
 
 from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.json_value import JsonError, json_text
-from django_belay.engine.durable.calls import earlier, forced, path_checks
+from django_belay.engine.durable.calls import earlier, forced, legacy, path_checks
 from django_belay.engine.durable.calls.identities import list_digests, name_child_call
 from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.children.child_waits import ChildrenWait
@@ -52,7 +52,7 @@ class ChildCall:
         while self._is_bypassed():
             self._name = self._take_name()
         spawn = SPAWN + calls.numbering.qualify(self._name)
-        forced.warn_if_skipped(calls.history, job_run.job, spawn)
+        legacy.warn_if_skipped(calls.history, job_run.job, spawn)
         calls.note_call(spawn)
 
     def _take_name(self) -> str:

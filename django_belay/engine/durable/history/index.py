@@ -65,10 +65,11 @@ class History:
         placed: The names of the records that say when the job observed them.
         place_markers: The last marker that holds the place of each step that has one.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
-        bypassed: The calls and records of the exception handlers that a forced retry passes over.
+        bypassed: The calls and records of the exception handlers that a retry by ID passes over.
         optional: The records from the start of such a handler to the retry, which no run has to reach.
-        forced_at: The index of the last forced retry's marker, or -1.
-        reusable: The bypassed ones that are replayed wherever the job makes them again. Only old markers have others.
+        forced_at: The index of the last such retry's marker, or -1.
+        reusable: The bypassed calls that are replayed wherever the job makes them again. That is all of them, except
+            under an old marker.
         stored_names: The records that must be stored under another name. See ``Reopened``.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """

@@ -108,7 +108,7 @@ class NewInstances:
             data=fingerprint(";".join(one.identity for one in self._followed)),
         )
         self._unfinished: Restoration | None = None
-        self.has_changes = self._is_running = False
+        self._is_running = False
         self._before: list[dict[str, Any]] = []
         self._had_row: list[bool] = []
         self._saves: list[int] = []
@@ -179,7 +179,6 @@ class NewInstances:
                 secret.add(name)
         reset = list(self._list_reset_attributes())
         self._update_given(columns)
-        self.has_changes = bool(columns or reset or self._hashes)
         keys = {ADDING, DATABASE}.union(*(get_names(one._meta).keys for one in self._instances))
         record, room = self._record, min(MAX_FIELD_BYTES, self._job_run.services.options.max_step_bytes // 4)
         record.changes, record.unchanged, record.before = {}, {}, {}

@@ -23,7 +23,7 @@ from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.arguments.argument_changes import Argument
 from django_belay.engine.durable.arguments.failed_arguments import Invocation
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.calls import forced
+from django_belay.engine.durable.calls import forced, legacy
 from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
@@ -111,7 +111,7 @@ def _announce(call: IdentifiedCall, history: History, limit: StepLimit | None) -
     if history.loaded:
         if calls.keys.has_unfinished:
             calls.keys.note_call(name, outer, call.key.digest)
-        forced.warn_if_skipped(history, calls.cleanup.job, name)
+        legacy.warn_if_skipped(history, calls.cleanup.job, name)
     if call.definition.undo:
         undo.note_call(job_run, call.definition, call.derive_outer_header(), call.values)
     while calls.steps.find(f"{RETRY}{name}:{call.next_attempt}"):
