@@ -191,7 +191,7 @@ RESUME_BAKERY = """
         for handle in client.list_jobs(kind=f"bakery.{kind}", states=["awaiting"]):
             handle.signal("ready", version())
     client.find("bakery cancelled").cancel()
-    client.unfreeze(client.find("bakery unfrozen").id)
+    assert client.find("bakery unfrozen").retry() or client.find("bakery unfrozen").unfreeze()
 """
 REPORT_BAKERY = """
     import json

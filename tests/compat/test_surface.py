@@ -30,6 +30,7 @@ REMOVED = (
     "Workflow.ainsert (async)",
     "Workflow.insert",
     "belay_jobs * --mismatched",
+    "belay_jobs retry --force",
     "django_belay.bulk:acancel",
     "django_belay.bulk:adismiss",
     "django_belay.bulk:aerase_payload",
@@ -81,6 +82,8 @@ NEW_DEFAULTS = {
     "AsyncJobContext.wait_signal (async)": {"newer=False": "newer=None"},
     "JobContext.wait_signal": {"newer=False": "newer=None"},
 }
+#: The retries have lost this parameter, because one by ID needs none.
+RETRY_FORCE = "force=False"
 #: The recording has no check IDs. These are from the manual of 1.5.
 CHECKS_OF_1_5 = """
     E001 E002 E003 E004 E005 E006 E007 E008 E010 E011 E012 E013 E014 E015 E016 E017 E018 E019 E020 E021 E022 E024
@@ -103,6 +106,8 @@ def read_promised(release, file):
         return entries
     for key in NEW_DEFAULTS.keys() & entries.keys():
         entries[key] = [NEW_DEFAULTS[key].get(parameter, parameter) for parameter in entries[key]]
+    for key in fnmatch.filter(entries, "*retry*"):
+        entries[key] = entries[key] and [parameter for parameter in entries[key] if parameter != RETRY_FORCE]
     dropped = {key for pattern in REMOVED + UNDOCUMENTED for key in fnmatch.filter(entries, pattern)}
     return {key: None if key in INTERNAL_PARAMETERS else entries[key] for key in entries.keys() - dropped}
 

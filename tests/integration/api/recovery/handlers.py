@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from django_belay import bulk, current_context, job, step
-from django_belay.exceptions import Interrupt, JobError, SignalTimeout
+from django_belay.exceptions import Interrupt, JobError, LeaseLost, SignalTimeout
 from tests.integration.api.recovery.ledger import Story
 from tests.integration.api.recovery.simulations import Simulation, list_jobs
 from tests.integration.api.recovery.workers import Worker
@@ -178,11 +178,24 @@ class HandlerWorker(Worker):
     """Raises one error at the place ``transient``. Unless it is calm, it also has outages and crashes."""
 
     checks_replays, transient = False, None
-    rates = {"pause": (0,), "crash": (0.02, 0.08), "plain": (0.2, 0.5), "outage": (0.03, 0.15)}
+    rates = {
+        "pause": (0,),
+        "crash": (0.02, 0.08),
+        "likely crash": (0.3, 0.7),
+        "plain": (0.4, 0.7),
+        "outage": (0.03, 0.15),
+    }
 
     def __init__(self, ledger, random):
         super().__init__(ledger, random)
         self.outages = set()
+
+    def maybe_die(self, where):
+        if where.startswith("after refund") and self._happens("likely crash"):
+            self.ledger.tell(self.job_id, f"DIES {where}")
+            self.is_dead = True
+            raise LeaseLost
+        super().maybe_die(where)
 
     def hazard(self, where, *, is_plain):
         self.pause_or_die(where)
