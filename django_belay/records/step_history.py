@@ -25,6 +25,7 @@ from django_belay.records.reserved import (
     NESTED,
     RETRY,
     TRANSACTION,
+    TRY,
 )
 from django_belay.utils.masking import mask_secrets
 
@@ -240,12 +241,12 @@ def without_until(step: str) -> str:
 
 def name_try(step: str, number: int) -> str:
     """Return the name of a ``ctx.step()`` call that follows ``number - 1`` handled failures of the same name."""
-    return step if number == 1 else f"{step}$try{number}"
+    return step if number == 1 else f"{step}{TRY}{number}"
 
 
 def without_try(call: str) -> str:
     """Return the name that a call's result is stored under."""
-    step, marker, number = call.rpartition("$try")
+    step, marker, number = call.rpartition(TRY)
     return step if marker and number.isdecimal() else call
 
 

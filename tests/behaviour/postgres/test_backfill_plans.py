@@ -29,6 +29,7 @@ from tests.behaviour.postgres.sweep_plans_helpers import JOBS, SIGNALS
 TABLES = ("belay_jobs", "belay_signals", "belay_steps", "belay_events")
 #: The statements that read a part of the backfill, and why.
 READS_BACKFILL = {
+    "dismiss_old_failures": "It ranks the expired failures, whose number it keeps within a bound.",
     "dump_counts": "It counts everything.",
     "queue_stats": "It counts the waiting jobs, up to a limit.",
     "find_turns_unindexed": "It is the fallback for a fair queue without its index.",
