@@ -155,7 +155,7 @@ def test_failure_raised_again_after_compensation_is_not_retried(driver, is_wrapp
     for _ in range(3):  # One run for each attempt of the step.
         row = driver.run()
     assert (row.state, row.attempt) == ("failed", 1)
-    assert "--from-step" in str(row.errors)
+    assert f"belay_jobs retry {row.id}" in str(row.errors)
 
 
 def test_snoozing_after_a_failure_runs_the_step_again(driver):
