@@ -101,11 +101,12 @@ def retry(
 ) -> list[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
 
-    ``budget`` and ``after_compensations`` apply to each job. Only a filter with ``ids`` continues the jobs that their
-    exception handlers have stopped. See ``client.retry()``.
+    ``budget`` and ``after_compensations`` apply to each job. Unless the filter has exactly one ID, the jobs are a
+    group, which skips those that their exception handlers have stopped. See ``client.retry()``.
     """
-    action = Retry.with_budget(budget, force=jobs.ids is not None, after_compensations=after_compensations)
-    return list(apply(action, jobs, limit=limit))
+    is_one = len(set(jobs.ids or ())) == 1
+    action = Retry.with_budget(budget, force=is_one, after_compensations=after_compensations)
+    return list(apply(action, jobs, limit=limit, is_group=not is_one))
 
 
 def cancel(
@@ -160,7 +161,9 @@ def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int
     return sum(1 for _ in _find_ids(jobs, states or frozenset(STATES), limit))
 
 
-def apply(action: Action, jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+def apply(
+    action: Action, jobs: JobFilter, *, limit: int | None = None, is_group: bool = False
+) -> Iterator[Controlled]:
     """Validate an action and apply it to the matching jobs, a batch at a time as the caller iterates. Not public."""
     action = action.clean()
     # A plain list of IDs needs no query, unless there is a limit, which counts only jobs that exist.
@@ -168,7 +171,9 @@ def apply(action: Action, jobs: JobFilter, *, limit: int | None = None) -> Itera
     skipped: dict[int, Skip] = {}
     if given:
         ids = iter(sorted(set(given), reverse=True))
-    elif jobs.ids is None and isinstance(action, Retry | Unfreeze):
+        if is_group:
+            list(_note_skips(Retry(), _find_pages(jobs, action.states, None), skipped))
+    elif (is_group or jobs.ids is None) and isinstance(action, Retry | Unfreeze):
         ids = _note_skips(action, _find_pages(jobs, action.states, limit), skipped)
     else:
         ids = _find_ids(jobs, action.states, limit)

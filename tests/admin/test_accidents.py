@@ -101,7 +101,7 @@ def test_advice_after_a_refund_by_hand_leads_to_the_step_and_warns_of_a_second_r
     handle = run(refunds_by_hand)
     [problem] = list_frozen_problems()
     assert problem.text.endswith(f"names the step and says how to resume such jobs: {COMMAND}")
-    assert f"belay_jobs retry {handle.id}" in belay_jobs(*COMMAND.split()[1:])
+    assert f"retry ID for each of: {handle.id}" in belay_jobs(*COMMAND.split()[1:])
     assert ("An exception handler called a step" in caplog.text, "--auto-frozen" in caplog.text) == (
         True,
         False,

@@ -1,6 +1,7 @@
 """A retry or an unfreeze of a group skips the jobs whose order may have been undone. IDs still resume them."""
 
 import html
+import io
 import json
 from collections import Counter
 from itertools import islice
@@ -190,7 +191,22 @@ def test_command_previews_the_skips_and_gives_the_ids_for_each_step():
     stop("unfreeze")
     output = belay_jobs("unfreeze", "--auto-frozen", "--dry-run")
     assert "1 would be done, 2 skipped" in output
-    assert f"use: belay_jobs retry {second} {first}\n" in output
+    assert f"use belay_jobs retry ID for each of: {second} {first}\n" in output
+
+
+@pytest.mark.parametrize("way", ["bulk", "command", "standard input"])
+def test_only_one_id_retries_a_job_that_a_handler_has_stopped(way, monkeypatch):
+    ids = [stop("retry", **{HANDLER_STEP: "give_back"}), stop("retry")]
+    if way == "bulk":
+        bulk.retry(bulk.where(ids=ids))
+    elif way == "command":
+        belay_jobs("retry", *ids)
+    else:
+        for pk in ids:
+            monkeypatch.setattr("sys.stdin", io.StringIO(f"{pk}\n"))
+            belay_jobs("retry", "-")
+    assert states(*ids) == ["failed", "ready"]
+    assert bulk.retry(bulk.where(ids=ids[:1]))[0].done
 
 
 def test_handler_step_does_not_count_once_the_job_has_been_resumed():

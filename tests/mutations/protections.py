@@ -686,6 +686,13 @@ PROTECTIONS: Final = (
         "tests/integration/api/test_stated_decisions.py::test_every_step_of_the_handler_is_named",
     ),
     Protection(
+        "handler model: the call is recorded first",
+        "engine/durable/calls/handlers.py",
+        "if self._may_record:\n",
+        "if False:\n",
+        "tests/integration/api/test_recovery_model.py::test_nothing_that_a_handler_refunded_is_delivered[11]",
+    ),
+    Protection(
         "handlers: the call is recorded first",
         "engine/durable/calls/handlers.py",
         "if self._may_record:\n",

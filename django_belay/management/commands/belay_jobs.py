@@ -44,7 +44,7 @@ from django_belay.records.messages import has_continued
 from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_STEP_REASON
 from django_belay.records.unfreezing import is_frozen_by_handler
 from django_belay.registry import registry
-from django_belay.storage.base import Controlled
+from django_belay.storage.base import Controlled, JobFilter
 from django_belay.storage.base.group_retries import narrow_skips
 from django_belay.storage.base.group_skips import Skip, find_skips
 
@@ -278,7 +278,7 @@ class Command(PrintingCommand):
             if result.reason and result.reason.startswith(HANDLER_STEP_REASON):
                 by_step[result.reason].append(str(result.id))
         for reason, ids in by_step.items():
-            advice = f"If that step undid nothing, use: belay_jobs retry {' '.join(ids)}"
+            advice = f"If that step undid nothing, use belay_jobs retry ID for each of: {' '.join(ids)}"
             arguments.warn(self.stderr, f"Each of these jobs was skipped because {reason}. {advice}")
         if any((result.reason or "").startswith(ANCESTOR_REASON) for result in written):
             text = f"If a skipped job is independent of its ancestor, use: belay_jobs {name} ID"
@@ -349,7 +349,7 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
     if action is Retry:
         return Retry.with_budget(
             _parse_budget(options),
-            force=bool(options["ids"]),
+            force=_names_one_job(options),
             after_compensations=options["after_compensations"],
         )
     if action is Reschedule:
@@ -397,6 +397,11 @@ def _parse_ids(text: str) -> list[int] | str:
     return text if text == STDIN else parse_ids(text)
 
 
+def _names_one_job(options: Mapping[str, Any]) -> bool:
+    """Return whether a person has chosen one job. Several IDs, or those on standard input, are a group for a retry."""
+    return STDIN not in (options["ids"] or ()) and len(_list_ids(options)) == 1
+
+
 def _list_ids(options: Mapping[str, Any]) -> list[int]:
     ids: list[int] = []
     for item in options["ids"] or ():
@@ -424,11 +429,22 @@ def _find_old_calls(
 
 
 def _change_by_id(action: Action, options: Mapping[str, Any], ids: Sequence[int]) -> Iterator[_Result]:
+    skips: dict[int, Skip] = {}
+    if isinstance(action, Retry) and not action.force:
+        storage = storage_for_client().storage
+        rows = (
+            storage.list_jobs(JobFilter(ids=ids, states=("failed", "cancelled")), limit=len(ids))
+            if ids
+            else []
+        )
+        skips = narrow_skips(storage, action, set(ids), find_skips(storage, rows))
     for index, job_id in enumerate(ids):
         try:
             handle = client.get(job_id)
             if options["limit"] is not None and index >= options["limit"]:
                 yield _Result(job_id, "skipped", "over the --limit", handle.state)
+            elif job_id in skips:
+                yield _to_result(action, skips[job_id].result)
             elif options["dry_run"]:
                 if options.get("children") and handle.state in action.states:
                     wait_for_index()
@@ -436,7 +452,7 @@ def _change_by_id(action: Action, options: Mapping[str, Any], ids: Sequence[int]
                         *reversed(failures.list_generations(failures.stored_jobs(), handle.job.id))
                     ):
                         yield _Result(child.pk, "would be done", None, child.state)
-                is_rerun = isinstance(action, Retry) and is_frozen_by_handler(handle.job)
+                is_rerun = isinstance(action, Retry) and action.force and is_frozen_by_handler(handle.job)
                 yield _preview(handle, action.states | {"paused"} if is_rerun else action.states)
             elif isinstance(action, Retry) and options["children"]:
                 yield from (_to_result(action, one) for one in failures.retry_with_children(action, job_id))

@@ -44,7 +44,8 @@ MERGE_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
 #: Seed 1 prunes while a refund is owed. Seed 5 has a handler's step, and a failed child of a refunded order. Seed 10 has a
 #: bug that ``retry_on`` leaves out, seed 15 a child's work that stays, seed 39 a timeout, and seed 97 a refund by hand.
 MERGE_INCIDENT_SEEDS = (1, 5, 10, 15, 39, 97)
-MERGE_HANDLER_SEEDS = (0, 1)
+#: Seed 11 crashes after a refund for an error that has no record.
+MERGE_HANDLER_SEEDS = (0, 11)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance, which
 #: ``replay()`` must then restore. Seed 26 saves a new instance in ``ctx.step()``.
 MERGE_COMPARISON_SEEDS = (4, 21, 26)
