@@ -344,6 +344,40 @@ def test_retry_is_refused_after_a_withdrawal(work, is_first):
     assert (handle.retry().code, rerun(handle), done) == ("undone", "paused", ["charge", "refunded"])
 
 
+def test_failure_in_a_pool_is_recorded_before_the_same_function_refunds_in_another():
+    @step
+    def request(what):
+        look_up() if what == "ship" else None
+        done.append(what)
+
+    def order():
+        try:
+            in_pool(request, "ship")
+        except ConnectionError:
+            in_pool(request, "refunded")
+            down.clear()
+            fail_once()
+
+    assert (run(order).state, done) == ("succeeded", ["refunded"])
+
+
+def test_earlier_handler_at_the_same_place_does_not_stand_for_a_missed_one():
+    def order(ctx):
+        charge()
+        try:
+            raise KeyError
+        except KeyError:
+            ctx.step("fallback", int)
+        try:
+            look_up()
+        except ConnectionError:
+            in_pool(dies_while_refunding)
+            raise
+        ctx.step("ship", done.append, "ship")
+
+    assert (settle(run(order)), done) == ("paused", ["charge", "refunded"])
+
+
 def test_accepting_a_divergence_of_the_handler_does_not_deliver():
     def order(ctx):
         charge()

@@ -25,7 +25,7 @@ from time import monotonic
 from typing import Any, Literal
 
 from django_belay.engine.caller.error_sets import ErrorSet
-from django_belay.engine.caller.sequences import CallSequence, get_caller, get_sequence
+from django_belay.engine.caller.sequences import CallSequence, get_caller, get_sequence, list_handling
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.engine.run import Run
@@ -162,8 +162,11 @@ class DeferredRecords:
         if not self._held:
             return
         sequence = find_sequence(get_sequence(self._root))
+        handling = list_handling(sequence)
         for record in list(self._held):
-            is_handling = record.error is not None and record.error is sys.exception()
+            is_handling = any(one.error is record.error for one in handling) or (
+                record.error is not None and record.error is sys.exception()
+            )
             if is_handling or record.precedes(sequence) or record.get_task_outcome() == "handled":
                 self._mark_caught(record)
 

@@ -150,9 +150,8 @@ class Handlers:
     def _enter(self, handler: Handler, call: str, sequence: CallSequence) -> None:
         history, name, label = self._steps.history, HANDLER + call, join_handler_steps([call])
         is_direct = sequence.path == handler.path and not sequence.is_threaded
-        if returned := self._find_return(handler, call, is_direct):
-            handler.records.add(HANDLER + returned.call)
-            del self.ahead[HANDLER + returned.call]
+        if self.ahead.pop(name, None):
+            handler.records.add(name)
         if handler.has_record or label in handler.labels:
             return
         is_replayed = (
@@ -169,14 +168,12 @@ class Handlers:
         handler.labels.add(label)
         handler.records.add(name)
 
-    def _find_return(self, handler: Handler, call: str, is_direct: bool) -> Entrance | None:
-        """Return the record of an earlier run's handler that this call shows the run to be in."""
-        if HANDLER + call in self.ahead:
-            return self.ahead[HANDLER + call]
-        if any(record.startswith(HANDLER) for record in handler.records):
-            return None
-        here = (one for one in self.ahead.values() if (one.path, one.steps) == (handler.path, handler.steps))
-        return next((one for one in here if not (one.is_direct and is_direct)), None)
+    def _may_return(self, entrance: Entrance, sequence: CallSequence) -> bool:
+        """Return whether the caller may be in that handler, in which another thread or task has yet to make its call."""
+        if entrance.is_direct and sequence.path == entrance.path and not sequence.is_threaded:
+            return False
+        places = ((one.path, one.steps) for one in self.find(sequence) if not one.has_record)
+        return (entrance.path, entrance.steps) in places
 
     @cached_property
     def ahead(self) -> dict[str, Entrance]:
@@ -192,7 +189,11 @@ class Handlers:
 
     def find_missed(self, sequence: CallSequence, call: str | None = None) -> Entrance | None:
         """Return a handler that the run can't return to before it makes a call, unless that call preceded it."""
-        missed = (one for one in list(self.ahead.values()) if self._is_missed(one, sequence))
+        missed = (
+            one
+            for one in list(self.ahead.values())
+            if self._is_missed(one, sequence) and not self._may_return(one, sequence)
+        )
         return next((one for one in missed if call is None or not self._precedes(call, one)), None)
 
     def _precedes(self, call: str, entrance: Entrance) -> bool:
