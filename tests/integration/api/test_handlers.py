@@ -9,6 +9,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from django_belay import bulk, client, step
+from django_belay.engine.endings.finishing import Finisher
 from django_belay.exceptions import BelayError, Interrupt, JobError, LeaseLost, SignalTimeout
 from django_belay.testing import drain
 from tests.integration.api import accidents, programs
@@ -376,6 +377,26 @@ def test_earlier_handler_at_the_same_place_does_not_stand_for_a_missed_one():
         ctx.step("ship", done.append, "ship")
 
     assert (settle(run(order)), done) == ("paused", ["charge", "refunded"])
+
+
+def test_unfrozen_parent_does_not_rerun_a_child_that_died_after_its_refund(monkeypatch):
+    def deliver():
+        try:
+            ship()
+        except ConnectionError:
+            do("refunded")
+            raise
+
+    def crash(self, run, results, started):
+        if isinstance(results[0].error, ConnectionError) and down:
+            down.clear()
+            results[0].error = LeaseLost()
+        return finish(self, run, results, started=started)
+
+    finish, child = Finisher.finish, deploy(deliver, "programs.child", max_attempts=1)
+    monkeypatch.setattr(Finisher, "finish", crash)
+    handle = run(lambda ctx: (charge(), ctx.call(child)))
+    assert (settle(handle), unfreeze(handle), done) == ("paused", "paused", ["charge", "refunded"])
 
 
 def test_accepting_a_divergence_of_the_handler_does_not_deliver():
