@@ -10,7 +10,7 @@ import pytest
 
 from django_belay.contract.actions import Dismiss, Retry
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Failed
+from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import StorageError
 from django_belay.records.retention import RetentionPolicy
@@ -93,6 +93,34 @@ def test_pruned_members_do_not_join_a_workflow_that_reuses_the_id(
         # As after an upgrade, the new owner would keep the failure.
         store.prune_on_startup(RetentionPolicy(retention, keeps_problems=True), now=clock.now())
         assert [entry.job_id for entry in store.workflow_states("w")] == ids
+
+
+@pytest.mark.parametrize("mode", ["always", "window"])
+@pytest.mark.parametrize("outcome", [None, Succeeded(), Failed(error={})], ids=["running", "done", "failed"])
+@pytest.mark.parametrize("days", [1, 30], ids=["expired", "with a longer period"])
+def test_pruned_job_does_not_come_back_beside_the_next_holder_of_its_key(
+    own_journal, clock, mode, outcome, days
+):
+    key = {"unique_key": "event", "unique_mode": mode}
+    with closing(own_journal()) as store:
+        [lower_id] = store.reserve_ids(1, now=clock.now())
+        [old] = add_running(store, clock, **key)
+        [other] = add_running(store, clock, unique_key="other", unique_mode=mode)
+        for job in (old, other):
+            ack_job(store, clock, job, Failed(error={}))
+        now = clock.advance(timedelta(days=2))
+        assert store.prune_jobs(RetentionPolicy({"failed": timedelta(days=1)}), now=now) == 2
+        store.insert_reserved([NewJob(kind="k", **key)], [lower_id], now=now)
+        [new] = claim(store, clock)
+        if outcome:
+            ack_job(store, clock, new, outcome)
+    policy = RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(days=days)), keeps_problems=True)
+    for _ in ("before a compaction", "after it"):
+        with closing(own_journal()) as store:
+            store.prune_on_startup(policy, now=now)
+            assert {job.id for job in store.list_jobs(JobFilter(), limit=9)} == {new.id, other.id}
+            assert store.insert_jobs([NewJob(kind="k", **key)], now=now)[0].job_id == new.id
+            run_compaction(store, clock)
 
 
 def test_new_owner_keeps_problems_but_not_those_beyond_the_bound(own_journal, clock):

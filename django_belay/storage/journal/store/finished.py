@@ -77,7 +77,14 @@ class FinishedJobs:
 
     def find_key_holder(self, unique_key: str) -> int | None:
         """Return the ID of the newest job that keeps this unique key after finishing."""
-        return max(self._list_ids("key_holders", unique_key), default=None)
+        return max(self.list_key_holders(unique_key), default=None)
+
+    def list_key_holders(self, unique_key: str) -> list[int]:
+        return self._list_ids("key_holders", unique_key)
+
+    def list_reused_keys(self) -> list[str]:
+        """Return the unique keys that several jobs have kept after finishing, including pruned jobs."""
+        return [key for (key,) in self._query("reused_keys")]
 
     def list_former_holders(self, unique_key: str) -> Iterator[int]:
         """Yield the IDs of the jobs that released this unique key by finishing, newest first."""

@@ -200,6 +200,15 @@ class Indexes:
         """Return the ID of the job that holds a unique key that outlasts its job."""
         return self._retained_keys.get(key) or self.finished.find_key_holder(key)
 
+    def list_rival_holders(self) -> Iterator[list[int]]:
+        """Yield the IDs of each group of jobs that have the same such key. Only a recovery can produce one."""
+        for key in {*self._retained_keys, *self.finished.list_reused_keys()}:
+            job_ids = self.finished.list_key_holders(key)
+            if key in self._retained_keys:
+                job_ids.append(self._retained_keys[key])
+            if len(job_ids) > 1:
+                yield job_ids
+
     def find_slot(self, cron_name: str, slot: int) -> int | None:
         """Return the ID of the job for a schedule's slot."""
         return self._slots.get((cron_name, slot)) or self.finished.find_slot_holder(cron_name, slot)

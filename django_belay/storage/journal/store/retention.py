@@ -83,6 +83,8 @@ def prune_on_startup(memory: Memory, policy: RetentionPolicy, *, now: datetime) 
 
     If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
+    for job in keep_keys(memory, _list_superseded(memory), now=now):
+        memory.prune(job)
     cursors = {state: PruneCursor(sys.maxsize) for state, _ in policy.list_expiring()}
     while prune_jobs(memory, policy, cursors, now=now, limit=sys.maxsize, workflow_times={}):
         pass  # Pruning a job can make another one prunable.
@@ -112,6 +114,18 @@ def from_manifest_period(period: Retention, *, now_ms: int, keeps_problems: bool
     if milliseconds is None or milliseconds > now_ms:
         return RetentionPolicy()  # Nothing can have expired, and a timedelta may overflow.
     return RetentionPolicy(dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds)), keeps_problems)
+
+
+def _list_superseded(memory: Memory) -> list[FinishedJob]:
+    """Return the jobs whose unique key a later job has taken. They were pruned, whatever the policy is now."""
+    superseded = []
+    for job_ids in memory.indexes.list_rival_holders():
+        # Reserved IDs are not in the order of insertion.
+        taken_at = max(row["inserted_at"] for row in map(memory.find, job_ids) if row)
+        superseded += [
+            job for job in map(memory.finished.find, job_ids) if job and job.finished_at < taken_at
+        ]
+    return superseded
 
 
 def _is_workflow_id_reused(
