@@ -1,7 +1,8 @@
 """The unique keys that outlive their jobs, because ``scope="always"`` means forever (§5.2).
 
-When a job that succeeded with such a key is pruned, a signal in ``KEPT_KEY_SCOPE`` takes over the key. It is named by a
-digest, because a key can be personal data, and has the job's ID and kind. It has no timestamp, so no SDK prunes it.
+When a job with such a key is pruned, and it has succeeded or been forked, a signal in ``KEPT_KEY_SCOPE`` takes over the
+key. A fork counts because it does the job's work without a key of its own. The signal is named by a digest, because a key
+can be personal data, and has the job's ID, kind and state. It has no timestamp, so no SDK prunes it.
 
 Keep this module in sync with ``_kept_key.sql`` and ``delete_jobs.sql``.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from django_belay.contract.job import JSON
+from django_belay.contract.state import State
 from django_belay.records.messages import digest
 from django_belay.records.reserved import (
     BEAT_RUN,
@@ -27,17 +29,17 @@ INTERNAL_KEYS: Final = (SPAWN, ENQUEUED, CLEANUP, ON_FAILURE_KEY, CELERY_TASK, B
 
 
 def get_kept_name(unique_key: str | None, unique_mode: str | None) -> str | None:
-    """Return the name under which a key is kept after its job has succeeded, or ``None`` if it is not kept."""
+    """Return the name under which a key can outlive its job, or ``None`` if it cannot."""
     if unique_mode != "always" or unique_key is None or unique_key.startswith(INTERNAL_KEYS):
         return None
     return digest(unique_key)
 
 
-def describe_kept_key(name: str, job_id: int, kind: str) -> dict[str, JSON]:
+def describe_kept_key(name: str, job_id: int, kind: str, state: State) -> dict[str, JSON]:
     """Return the columns of the signal that keeps a job's key."""
     return {
         "scope": KEPT_KEY_SCOPE,
         "name": name,
-        "payload": {"id": job_id, "kind": kind},
+        "payload": {"id": job_id, "kind": kind, "state": state},
         "inserted_at": None,
     }

@@ -21,7 +21,7 @@ from django_belay.records.reserved import SHARING
 from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
 from django_belay.records.step_history import read_value
 
-#: The prefix of a fork's ID in its original's history. Only the advice about a job reads it.
+#: The prefix of a fork's ID in its original's history. ``delete_jobs.sql`` repeats it.
 FORKED: Final = SHARING + "fork:"
 #: The prefix of an ``Original`` in a fork's history. The name ends with that job's ID.
 FOLLOWS: Final = SHARING + "follows:"

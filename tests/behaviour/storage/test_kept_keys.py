@@ -1,4 +1,4 @@
-"""The ``always`` key of a job that succeeded outlives the job (§5.2)."""
+"""The ``always`` key of a job that succeeded or was forked outlives the job (§5.2)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
 from django_belay.exceptions import KeyConflict
 from django_belay.records.kept_keys import INTERNAL_KEYS
+from django_belay.records.replacement import FORKED
 from django_belay.records.reserved import KEPT_KEY_SCOPE
 from django_belay.records.retention import RetentionPolicy
-from django_belay.storage.base import Inserted, JobFilter
+from django_belay.storage.base import Inserted, JobFilter, NewStep
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.postgres.sweeps import SIGNALS
 from django_belay.testing.clock import SimClock
@@ -71,6 +72,18 @@ def test_other_keys_are_free_again(store, clock):
     assert prune(store, clock) == len(keys)
     assert store.list_signals(KEPT_KEY_SCOPE) == []
     assert not any(insert(store, clock, key).duplicate for key in keys)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state"), [(Failed(error={"error": "no"}), "failed"), (Cancelled(reason="no"), "cancelled")]
+)
+def test_key_of_a_forked_job_outlives_it(store, clock, outcome, state):
+    forked, other = finish(store, clock, outcome=outcome), finish(store, clock, "other", outcome)
+    store.put_step(forked, NewStep(name=f"{FORKED}99", value=b"null"), now=clock.now())
+    store.put_step(other, NewStep(name="fork:99", value=b"null"), now=clock.now())
+    assert prune(store, clock) == 2
+    assert insert(store, clock) == Inserted(forked, state, duplicate=True)
+    assert not insert(store, clock, "other").duplicate
 
 
 def test_sweeps_pass_over_the_kept_keys(postgres_store, clock):

@@ -15,6 +15,7 @@ from django.db import transaction
 from django_belay import (
     Budget,
     Cost,
+    Unique,
     approvals,
     client,
     conf,
@@ -389,3 +390,26 @@ def test_command():
     assert command() == f"Forked job {original.id} as job {client.list_jobs()[0].id}.\n"
     with pytest.raises(CommandError, match="ambiguous"):
         command("--from-step=draft")
+
+
+@pytest.mark.parametrize("replace", [True, False])
+def test_work_of_a_fork_is_not_repeated_once_the_holder_of_its_always_key_is_pruned(clock, replace):
+    credited = []
+
+    @job(kind=next(kinds), unique=Unique(scope="always"))
+    def credit(ctx, event: int):
+        if not is_fork():
+            ctx.wait_signal("go") if replace else ctx.fail("down")
+        credited.append(event)
+
+    original = credit.enqueue(1)
+    drain()
+    client.fork(original.id, replace=replace)
+    drain()
+    state = original.refresh().state
+    policy = RetentionPolicy(dict.fromkeys(["succeeded", "failed", "cancelled"], timedelta(0)))
+    storage_for_client().storage.prune_jobs(policy, now=clock.advance(timedelta(days=30)))
+    assert client.list_jobs() == []
+    again = credit.enqueue(1)
+    drain()
+    assert (again.id, again.state, again.duplicate, credited) == (original.id, state, True, [1])

@@ -237,7 +237,7 @@ class Inserter:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
         if holder_id is None:
             kept = find_kept_key(self._txn, key, job.unique_mode)
-            return (Inserted(kept["id"], "succeeded", duplicate=True), kept["kind"]) if kept else None
+            return (Inserted(kept["id"], kept["state"], duplicate=True), kept["kind"]) if kept else None
         if self.get_state(holder_id) is None:
             raise Conflict(
                 f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted. "

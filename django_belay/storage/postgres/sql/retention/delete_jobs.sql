@@ -5,6 +5,7 @@
 -- records/kept_keys.py.
 WITH steps AS (
   DELETE FROM belay_steps AS s WHERE s.job_id = ANY(%(ids)s::bigint[])
+  RETURNING s.job_id, starts_with(s.name, '$sharing:fork:') AS is_fork
 ), events AS (
   DELETE FROM belay_events AS e WHERE e.job_id = ANY(%(ids)s::bigint[])
 ), signals AS (
@@ -16,8 +17,8 @@ WITH steps AS (
 )
 INSERT INTO belay_signals (scope, name, payload)
 SELECT '$kept_key', left(encode(sha256(convert_to(j.unique_key, 'UTF8')), 'hex'), 32),
-       jsonb_build_object('id', j.id, 'kind', j.kind)
+       jsonb_build_object('id', j.id, 'kind', j.kind, 'state', j.state)
   FROM jobs AS j
- WHERE j.state = 'succeeded' AND j.unique_mode = 'always'
+ WHERE j.unique_mode = 'always' AND (j.state = 'succeeded' OR j.id IN (SELECT s.job_id FROM steps AS s WHERE s.is_fork))
    AND NOT j.unique_key ^@ ANY('{$spawn:,$enqueue:,$cleanup:,$on_failure:,celery:,celery-beat:}')
 ON CONFLICT DO NOTHING
