@@ -49,7 +49,8 @@ JOBS = """
     def approved_once(ctx):
         ctx.wait_signal("approved", scope="all"), ctx.wait_signal("approved", scope="all")
         pause(ctx)
-        ctx.wait_signal("approved", scope="all")
+        for _ in range(3):
+            ctx.wait_signal("approved", scope="all")
 
     @job
     def races(ctx):

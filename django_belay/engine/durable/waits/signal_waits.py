@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from itertools import takewhile
@@ -120,15 +121,19 @@ class SignalWait(Wait[JSON]):
 
     def _has_returned(self, found: WaitOutcome) -> bool:
         """Return whether an earlier wait has returned this delivery. A stopped clock gives all the same time."""
+        if next((one for one in self._iter_outcomes() if one.scope == found.scope), None) != found:
+            return False
+        # A record of 1.5 or earlier has no scope. The job may get that delivery as often as it could then.
+        return replace(found, scope=None) not in self._iter_outcomes()
+
+    def _iter_outcomes(self) -> Iterator[WaitOutcome]:
+        """Yield the outcomes of the waits for this signal since it was last cleared, latest first."""
         for name, step in reversed(list(self._steps.history.steps.items())):
             stem, _, number = name.rpartition(":")
             if stem == f"{CLEAR}{self.signal.name}" and _decode(step) is True:
                 break
             if stem == f"{AWAIT}{self.signal.name}" and number != "until":
-                earlier = _read_outcome(step)
-                if earlier.scope == found.scope:
-                    return earlier == found
-        return False
+                yield _read_outcome(step)
 
     def check_refused(self) -> None:
         if self._is_refused:
