@@ -28,6 +28,7 @@ from django_belay.contract.lazy import is_lazy
 from django_belay.contract.pydantic_models import is_model
 from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.reserved import HEADER_MARKER
+from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.records.step_history import unwrap
 from django_belay.utils.boundary import Real
 
@@ -41,6 +42,7 @@ _SCALARS: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
     "timedelta": (timedelta, parse_duration),
 }
 _COLLECTIONS: Final = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_RESTORED: Final = _COLLECTIONS | {"set": StableSet, "frozenset": StableFrozenSet}
 
 
 def describe_types(value: Any) -> Any:
@@ -88,7 +90,7 @@ def restore_types(data: JSON, types: Any) -> Any:
     if tag == "dict":
         return dict(zip(data, items, strict=True))
     with suppress(TypeError):  # The dataclasses in a set have become dictionaries.
-        return _COLLECTIONS[tag](items)
+        return _RESTORED[tag](items)
     return items
 
 

@@ -101,3 +101,29 @@ def test_types_of_equal_rows_are_stored_once(driver):
 
     driver.deploy(lambda: len(get())).finish()
     assert driver.store.find_step(driver.id, "get#1").value.count(b"Decimal") == 1
+
+
+@pytest.mark.parametrize("cls", [set, frozenset])
+def test_set_has_the_same_order_in_every_process(driver, cls):
+    letters, seen = "abcdefghijklmnop", []
+
+    @step
+    def get():
+        return {"letters": cls(letters)}
+
+    @step
+    def add(items, key):
+        items.append(get()[key])
+
+    def job(ctx):
+        add(added := [], "letters")
+        found = get()["letters"]
+        assert isinstance(found, cls)
+        assert found == added[0] == cls(letters)
+        seen.extend(map("".join, (found, found.copy(), added[0])))
+        if cls is set:
+            assert [found.pop(), found.pop(), len(found)] == ["a", "b", 14]
+        ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert seen == [letters] * 6

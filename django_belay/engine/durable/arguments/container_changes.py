@@ -30,9 +30,10 @@ from django_belay.engine.durable.arguments.argument_changes import (
     read_items,
 )
 from django_belay.engine.durable.arguments.fingerprints import fingerprint, is_model
+from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.records.value_types import describe_types, restore_types
 
-_NEW: Final = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
+_NEW: Final = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict, StableSet, StableFrozenSet)}
 _JSON_SCALARS: Final = (str, int, float, bool, type(None))
 
 
