@@ -159,7 +159,7 @@ def _find_skipped_retry(calls: Calls, job: Job) -> str | None:
         return None
     call, number = match[0], int(match[1])
     is_skipped = number > calls.root.steps and call not in calls.history.used
-    return call if is_skipped else None
+    return call if is_skipped and call not in calls.history.handler_calls else None
 
 
 def check_transaction(calls: Calls) -> None:

@@ -66,6 +66,7 @@ class History:
         place_markers: The last marker that holds the place of each step that has one.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
         bypassed: The calls and records of the exception handlers that a retry by ID passes over.
+        handler_calls: The calls of those handlers, including any that failed and have no record.
         optional: The records from the start of such a handler to the retry, which no run has to reach.
         forced_at: The index of the last such retry's marker, or -1.
         reusable: The bypassed calls that are replayed wherever the job makes them again. That is all of them, except
@@ -108,6 +109,7 @@ class History:
                     if header.arguments is not None:  # A task's header has no arguments.
                         self.calls[header.position] = header
         self.bypassed: set[str] = set()
+        self.handler_calls: set[str] = set()
         self.optional: set[str] = set()
         self.forced_at = -1
         self.reusable: set[str] = set()
@@ -125,6 +127,7 @@ class History:
         self.forced_at = self._order[marker]
         names = self._names[: self.forced_at]
         handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
+        self.handler_calls.update(handled.calls)
         records = self._list_records(handled.calls)
         start = next((i for i, name in enumerate(names) if name in records or name in following), len(names))
         optional = set(names[start:])
