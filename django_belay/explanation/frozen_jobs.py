@@ -9,7 +9,7 @@ from django_belay.problems.code_versions import find_other_version
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up, is_frozen_by_accident
 from django_belay.records import acceptance
-from django_belay.records.unfreezing import is_rerun_refused
+from django_belay.records.unfreezing import is_early_error, is_rerun_refused
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error
@@ -50,6 +50,9 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
     elif other_id := find_other_version(facts.jobs, job):
         suggestions = [Suggestion("unfreeze", job, condition="Once the code follows both histories")]
         sentences += [describe_versions(other_id), _("Then unfreeze the job.")]
+    elif is_early_error(difference):
+        suggestions = [Suggestion("unfreeze", job, condition="Once you have fixed the cause")]
+        sentences.append(_("Fix the cause, and then unfreeze the job."))
     else:
         suggestions = [Suggestion("unfreeze", job, condition="Once you have rolled back or fixed the code")]
         text = _(

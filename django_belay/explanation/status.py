@@ -14,13 +14,14 @@ from django_belay._api.formatting import format_number
 from django_belay._api.timezones import to_utc
 from django_belay.contract.error_entry import IN_HANDLER
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
-from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.contract.outcome import ANY_SIGNAL, DIFFERENCE
 from django_belay.contract.state import STATES
 from django_belay.problems.failing import describe_owed_work
 from django_belay.queries.blocked_jobs import is_frozen_by_accident, is_mismatched
 from django_belay.records.debounce import is_debounced, is_next
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP, MESSAGE_SIGNAL, RETRY, STOPPED
+from django_belay.records.unfreezing import is_early_error
 
 from .advice import Advice
 from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
@@ -224,7 +225,10 @@ class StatusSummary:
             yield _("Frozen instead of failed, because it has work to undo.")
             return
         if is_mismatched(self.job):
-            yield _("Frozen because its code doesn't match its step history.")
+            if is_early_error(str(get_last_error(self.job).get(DIFFERENCE))):
+                yield _("Frozen because it raised an error before its recorded calls.")
+            else:
+                yield _("Frozen because its code doesn't match its step history.")
             return
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
         if self.job.await_name == STOPPED:

@@ -24,7 +24,7 @@ from django_belay.queries.blocked_jobs import HeldUp, count_held_up
 from django_belay.queries.last_error import LastError
 from django_belay.records.legacy import NEEDS_REVIEW
 from django_belay.records.reserved import GAP
-from django_belay.records.unfreezing import CHILD_ACCIDENT
+from django_belay.records.unfreezing import CHILD_ACCIDENT, is_early_error
 from django_belay.utils.printable import printable
 
 #: The most groups to compare with other jobs, which takes up to three queries each.
@@ -129,6 +129,13 @@ def describe_group(group: MismatchGroup) -> Problem:
     elif group.other_version:
         then = _("Then run: %(command)s") % command
         advice = f"{describe_versions(group.other_version)} {then}"
+    elif is_early_error(group.difference):
+        summary = ngettext(
+            "%(count)s %(kind)s job is frozen because it raised an error before its recorded calls.",
+            "%(count)s %(kind)s jobs are frozen because they raised an error before their recorded calls.",
+            group.count,
+        )
+        advice = _("Fix the cause, and then run: %(command)s") % command
     sentences = (
         summary % {"count": format_number(group.count), "kind": kind},
         printable(group.difference),

@@ -8,6 +8,7 @@ ancestors, because the same outage may have failed their other children.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Sequence
 from itertools import takewhile
 from typing import Final
@@ -44,6 +45,19 @@ def has_mismatch(job: Job) -> bool:
         case [*_, dict(entry)]:
             return DIFFERENCE in entry and entry.keys().isdisjoint((ACCIDENT, ADDED_ATTEMPTS))
     return False
+
+
+def describe_early_error(error: BaseException, call: str) -> str:
+    """Return the difference of a run that has raised an error before a recorded call."""
+    return (
+        f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached. "
+        "The cause may be an outage, or a change to its code or to the data that it reads outside steps."
+    )
+
+
+def is_early_error(difference: str) -> bool:
+    """Return whether a difference is such an error, which may go away without a change to the code."""
+    return re.match(r"It raised \S+ without reaching ", difference) is not None
 
 
 def get_handler_step(errors: JSON) -> str | None:

@@ -38,6 +38,7 @@ from django_belay.engine.telemetry import call_hook, job_log_fields, lease_log, 
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.inputs import encode_result
 from django_belay.records.messages import CONTINUED, Continuation
+from django_belay.records.unfreezing import is_early_error
 from django_belay.storage.base import Ack
 from django_belay.utils.masking import clean_text
 
@@ -52,6 +53,10 @@ _ACCIDENT_MESSAGE = (
 _HANDLER_MESSAGE = (
     "Job %s (%s) is frozen instead of failed, because it has work to undo. %s "
     "An exception handler called a step, which may have undone some of it. For advice, run belay_jobs show with its ID."
+)
+_EARLY_ERROR_MESSAGE = (
+    "Job %s (%s) is frozen, because it raised an error before its recorded calls. %s "
+    "Fix the cause, and then run: belay_jobs unfreeze --auto-frozen"
 )
 _MISMATCH_MESSAGE = (
     "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
@@ -270,6 +275,8 @@ def _log_outcome(
         message = _ACCIDENT_MESSAGE if ACCIDENT in outcome.error else _MISMATCH_MESSAGE
         if HANDLER_STEP in outcome.error:
             message = _HANDLER_MESSAGE
+        elif is_early_error(str(outcome.error[DIFFERENCE])):
+            message = _EARLY_ERROR_MESSAGE
         worker_log.error(
             message,
             job.id,

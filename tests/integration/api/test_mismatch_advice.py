@@ -1,4 +1,4 @@
-"""If jobs have run under both versions of the code, the advice about a mismatch is not to roll back."""
+"""The advice about a mismatch is not to roll back if jobs have run under both versions, or if an outage may be the cause."""
 
 from io import StringIO
 
@@ -24,9 +24,9 @@ def release(calls):
     return start(lambda ctx: [calls(ctx), ctx.wait_signal("go")])
 
 
-def get_advice(handle):
+def get_advice(handle, error=StepMismatch):
     """Wake a job so that it freezes, and return the texts of its problem and of its page."""
-    with pytest.raises(StepMismatch):
+    with pytest.raises(error):
         finish(handle)
     assert handle.refresh().state == "paused"
     output = StringIO()
@@ -86,3 +86,23 @@ def test_advice_after_a_rollback_finishes_the_jobs_of_both_versions():
     new.unfreeze()
     drain()
     assert (finish(old), new.refresh().state) == ("succeeded", "succeeded")
+
+
+def test_advice_about_an_error_before_the_recorded_calls_does_not_blame_the_code(caplog):
+    down = set()
+
+    def sync(ctx):
+        if down:
+            raise ConnectionError
+        do(1)
+        ctx.wait_signal("go")
+
+    handle = start(sync)
+    down.add("tokens")
+    for text in (*get_advice(handle, ConnectionError), caplog.messages[-1]):
+        assert "Fix the cause, and then" in text
+        assert "doesn't match" not in text
+        assert "roll" not in text.lower()
+    down.clear()
+    call_command("belay_jobs", "unfreeze", str(handle.id), stdout=StringIO())
+    assert finish(handle) == "succeeded"

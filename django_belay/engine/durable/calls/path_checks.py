@@ -18,6 +18,7 @@ from django_belay.records.acceptance import REPLACED_CALL, WAITED_IN_TRANSACTION
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
 from django_belay.records.step_history import without_until
+from django_belay.records.unfreezing import describe_early_error
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -112,11 +113,7 @@ def check_error(calls: Calls, error: Exception, give_up_on: tuple[type[BaseExcep
     if isinstance(error, (RetryAfter, *give_up_on)):
         return
     if call := calls.steps.earlier_calls.find_unreached() or _find_skipped_wait(calls):
-        difference = (
-            f"It raised {type(error).__name__} without reaching {call!r}, which an earlier run reached. "
-            "Either its code or the data that it reads outside steps has changed."
-        )
-        note_difference(error, difference)
+        note_difference(error, describe_early_error(error, call))
 
 
 def _check_patches(calls: Calls) -> None:
