@@ -1,4 +1,4 @@
-"""Run the sample programs under faults, then follow the first advice about each job that failed.
+"""Run the sample programs under faults, then follow the first advice about each job that failed or froze.
 
 This script extends the samples' ``run.py``, and takes the same arguments. Besides that runner's faults, each program
 meets an outage that begins at its last remote call and outlasts its attempts.
@@ -10,15 +10,18 @@ import re
 import shlex
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from unittest import mock
 
-from tests.advice import manage, read_advice
+from tests.advice import CODE_CHANGE, manage, read_advice
 
 samples: Any = importlib.import_module("run")
 requests: Any = importlib.import_module("requests")
+catalog: Any = importlib.import_module("catalog")
 
 UNDOING_STEPS = ("destroy", "release")
+STOPPED = ("failed", "paused")
 
 
 def without_serials(value: object) -> str:
@@ -36,6 +39,17 @@ def count_effects(writes: list[tuple[str, str]]) -> Counter[tuple[str, str]]:
         else:
             effects[name, without_serials(data)] += 1
     return effects
+
+
+def drain_past_mismatches() -> None:
+    """Run all jobs as a worker would. ``drain()`` stops at each job that a mismatch freezes, and raises it."""
+    from django_belay.exceptions import ReplayDiverged, StepMismatch
+    from django_belay.testing import drain
+
+    while True:
+        with suppress(StepMismatch, ReplayDiverged):
+            drain(with_scheduled=True)
+            return
 
 
 class Bench(samples.Bench):
@@ -56,7 +70,7 @@ class Bench(samples.Bench):
         drain(with_scheduled=True)  # Any cleanup that the sweeper had yet to enqueue.
 
     def judge(self, is_strict):
-        super().judge(is_strict)
+        super().judge(is_strict=True)  # The runner's other mode expects a job to continue past a mismatch.
         self.api.faults.clear()
         clean = {run["name"]: run for run in self.runs if run["fault"] == "none"}
         # These go wrong whenever they resume, even after an automatic retry.
@@ -66,7 +80,9 @@ class Bench(samples.Bench):
             if run["fault"] != "outage" and run["state"] == "succeeded" and not run["is_right"]
         }
         for run in self.runs:
-            if run["state"] == "failed" and not (run["fault"] == "outage" and run["name"] in unsound):
+            if run["fault"] == "outage" and run["alarm"]:
+                run["verdict"] = samples.LOUD  # It stops a correct program too.
+            if run["state"] in STOPPED and not (run["fault"] == "outage" and run["name"] in unsound):
                 run["outcome"] = self.follow(run, clean[run["name"]])
             # An outage can also stop an exception handler, or hide a mismatch until the job gets further.
             if run["fault"] == "outage" and run.get("outcome", "").startswith("FAILED AGAIN"):
@@ -78,14 +94,17 @@ class Bench(samples.Bench):
         from django_belay import get_job
 
         self.explanation = manage("belay_jobs", "show", str(run["job"]))
-        told, command = read_advice(run["job"], UNDOING_STEPS)
+        is_harmless = run["group"] in (catalog.HARMLESS, catalog.RELEASED)
+        read = partial(read_advice, undoing_steps=UNDOING_STEPS, is_harmless=is_harmless)
+        told, command = read(run["job"])
         if command[:2] == ["belay_jobs", "show"]:  # Another job must finish first.
-            self.execute(read_advice(int(command[2]), UNDOING_STEPS)[1])
-            told, command = read_advice(run["job"], UNDOING_STEPS)
+            other_id = int(command[2])
+            self.execute(other_id, read(other_id)[1])
+            told, command = read(run["job"])
         run["advice"] = told + shlex.join(command)
         if not command:
-            return "code must change" if "code must change" in told else "NO ADVICE"
-        job_id, posts = self.execute(command)
+            return "code must change" if re.search(CODE_CHANGE, told) else "NO ADVICE"
+        job_id, posts = self.execute(run["job"], command)
         handle = get_job(job_id)
         if handle.state != "succeeded":
             return f"FAILED AGAIN: {handle.job.errors[-1].get('error')}"
@@ -103,11 +122,11 @@ class Bench(samples.Bench):
             return f"REPEATED: {repeated - announced}"
         return "told what repeats" if repeated else "finished"
 
-    def execute(self, command: list[str]) -> tuple[int, list[tuple[str, str]]]:
-        """Run a command and its jobs. Return the job's ID, and each remote write with the step that made it."""
+    def execute(self, job_id: int, command: list[str]) -> tuple[int, list[tuple[str, str]]]:
+        """Run a command and its jobs. Return the ID of the job or its fork, and each remote write with its step."""
         from django_belay import current_step
         from django_belay.exceptions import BelayError
-        from django_belay.testing import drain, simulated_time
+        from django_belay.testing import simulated_time
 
         posts, send = [], requests.post
 
@@ -116,13 +135,14 @@ class Bench(samples.Bench):
                 posts.append((url.rpartition("/")[2], current_step().name))
             return send(url, **options)
 
-        forked = re.search(r"as job (\d+)", manage(*command))
+        with mock.patch("builtins.input", return_value="yes"):
+            forked = re.search(r"as job (\d+)", manage(*command))
         with simulated_time(), mock.patch.object(requests, "post", post):
             for _ in range(3):
-                drain(with_scheduled=True)
+                drain_past_mismatches()
                 if not self.answer():
                     break
-        return int(forked[1] if forked else command[2]), posts
+        return int(forked[1]) if forked else job_id, posts
 
     def describe(self, run, result) -> str:
         _, (orders, tasks, *rows), *account = self.snapshot(run["pk"])
