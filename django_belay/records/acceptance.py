@@ -11,7 +11,7 @@ from typing import Any, Final
 from django_belay.contract.outcome import DIFFERENCE, hash_difference
 from django_belay.records.legacy import has_needed_review
 from django_belay.records.reserved import ACCEPTED
-from django_belay.records.unfreezing import has_mismatch
+from django_belay.records.unfreezing import get_handler_step, has_mismatch
 
 #: A job would repeat a finished call after a difference that starts with the first text or ends with the second.
 #: Frozen jobs have these texts in their errors, so never reword them.
@@ -40,7 +40,7 @@ def find_refusal(job: Any) -> str | None:
     difference = find_divergence(job)
     if difference is None:
         return "it is not frozen by a divergence"
-    if has_needed_review(job):
+    if has_needed_review(job) or any(get_handler_step([entry]) for entry in job.errors):
         return "the calls that followed one of its errors may have undone its work"
     if difference.startswith(WAITED_IN_TRANSACTION) or difference.endswith(REPLACED_CALL):
         return "continuing may repeat a finished call"

@@ -30,6 +30,9 @@ class FakeStorage:
     def write_signal(self, scope: str, name: str, payload: Any, *, now: datetime) -> None:
         self.signals[name] = Signal(scope=scope, name=name, payload=payload, inserted_at=now)
 
+    def read_clock(self) -> datetime:
+        raise AssertionError("A simulated clock is never compared with the storage's.")
+
     def find_held_keys(self, keys: list[str]) -> list[str]:
         return []
 
