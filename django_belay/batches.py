@@ -108,14 +108,14 @@ class Batch(Group):
 
     def _append(self, row: NewJob, options: JobOptions) -> None:
         name = str(len(self._rows))
-        self._options[name] = options
+        self._note_member(name, options)
         self._rows.append(replace(row, workflow_id=self._id, wf_name=name))
 
     def _build_completion_job(self, call: AnyCall) -> NewJob:
         # The caller can fill an untyped argument while it adds the members, so enqueue() makes the copy.
         call = call.with_argument(BATCH_ID, self._id)
         row = call.row(self._now, path="on_complete.input", copy=False)
-        self._options[ON_COMPLETE] = call.options
+        self._note_member(ON_COMPLETE, call.options)
         return replace(row, workflow_id=self._id, wf_name=ON_COMPLETE)
 
     def _with_dependencies(self, job: NewJob) -> NewJob:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -33,7 +34,7 @@ from django_belay.contract.pydantic_models import is_model
 from django_belay.contract.validation import check_name
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.engine.enqueueing.identity import require_decision
+from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.exceptions import ConfigurationError
 from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.inputs import InputCodec, ModelInputCodec
@@ -171,7 +172,7 @@ class JobFunction(Generic[P, R_co]):
         now = conf.clock().now()
         jobs = without_caller([self._builder(now).make(args, kwargs)])
         if find_running_job() is None:  # A job may be repeating a recorded enqueue.
-            require_decision(jobs, conf.get())
+            check_new_keys(jobs, conf.get())
 
         def insert() -> JobHandle:
             return JobHandle.of_insertion(insert_many(jobs, now))
@@ -333,9 +334,16 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
         takes_context=takes_context,
         is_async=inspect.iscoroutinefunction(function),
         item_type=item_type,
+        earlier_object=find_named_object(function),
     )
     registry.register(definition)
     return JobFunction(definition)
+
+
+def find_named_object(function: Callable[..., Any]) -> object:
+    """Return what has a function's name in its module, or ``None``."""
+    namespace = getattr(sys.modules.get(function.__module__), "__dict__", {})
+    return namespace.get(function.__qualname__)
 
 
 def _inspect_inputs(

@@ -155,6 +155,7 @@ class JobDefinition:
             that ``async_to_sync()`` returns to that loop. The job's step history is the same either way.
         item_type: The dataclass of a chunk job's items, or ``None`` if the codec builds them.
         extension: The extension that runs the job, if it is another framework's task.
+        earlier_object: What had the function's name in its module when ``@job`` was applied.
     """
 
     kind: str
@@ -167,6 +168,7 @@ class JobDefinition:
     uses_worker_loop: bool = False
     item_type: Callable[..., Any] | None = None
     extension: Extension | None = None
+    earlier_object: object = field(default=None, compare=False, repr=False)
 
 
 class Registry:

@@ -16,6 +16,7 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, check_json
 from django_belay.contract.validation import check_name
+from django_belay.engine.enqueueing.refusals import raise_key_error
 from django_belay.engine.enqueueing.rows import count_named_objects
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.inputs.containers import copy_value
@@ -154,6 +155,9 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     # Without a description, a stored input has only the backend's order.
     with tenants.use_schema(get_schema(get_meta(entry))):
         job = _build_job(entry, now, has_order=entry.updated_at is None or INPUT_ORDER_KEY in details)
+    if job.key_error and entry.updated_at is None:
+        raise_key_error(job.key_error)
+    job.key_error = None  # A stored schedule was accepted when it was saved.
     return replace(job, meta=details | job.meta) if details else job
 
 

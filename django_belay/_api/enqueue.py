@@ -23,9 +23,10 @@ from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
-from django_belay.engine.enqueueing.identity import require_decision
 from django_belay.engine.enqueueing.keys import Decode
+from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.engine.enqueueing.rows import RowBuilder, count_named_objects, wrap_insert
+from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
@@ -116,21 +117,27 @@ class JobBuilder:
 
 
 def insert_many(
-    jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
+    jobs: Sequence[NewJob],
+    now: datetime,
+    *,
+    is_random_id: bool = False,
+    check: Callable[[Sequence[NewJob], BaseSettings], None] = check_new_keys,
+    **options: Any,
 ) -> Insertion:
     """Call ``insert_rows()``, or return the results that an earlier run of the calling job got for the rows.
 
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
+    ``check`` may refuse the rows, unless an earlier run has inserted them.
     """
     caller = find_running_job()
     if caller is None or not jobs:
-        require_decision(jobs, conf.get())
+        check(jobs, conf.get())
         return insert_rows(jobs, now, **options)
     insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     call = caller.begin_enqueue(jobs, jobs[0].workflow_id if is_random_id else None)
     if call is not None and call.is_recorded:
         return _replay_enqueue(call, insert, jobs)
-    require_decision(jobs, conf.get())
+    check(jobs, conf.get())
     return insert(jobs) if call is None else _make_new_enqueue(call, insert, jobs)
 
 

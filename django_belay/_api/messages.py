@@ -21,7 +21,7 @@ from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.engine.enqueueing.former_keys import keep_former_keys, list_versions
-from django_belay.engine.enqueueing.identity import require_decision
+from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration
 from django_belay.records.encrypted_errors import read_job_error
@@ -211,7 +211,7 @@ def _skip(write: writes.Send) -> Receipt:
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if isinstance(to, NewJob):
-        require_decision([to], conf.get())
+        check_new_keys([to], conf.get())
     client, write = storage_for_client(), _build(to, payload, key)
 
     def follow_up(sent: writes.Sent) -> writes.Sent:

@@ -19,6 +19,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.containers import copy_value
 from django_belay.parsing import hint_for
 from django_belay.parsing.durations import EXAMPLES, Duration, as_delays, as_seconds, to_delay
+from django_belay.records.reserved import RETRIES_KEY
 from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Shared, Unique, get_key, is_shared
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def merge_options(
         cleaned["debounce"] = _check_debounce(f"{where}: debounce", debounce)
     if "meta" in cleaned:
         cleaned["meta"] = {**base.meta, **cleaned["meta"]}
+    if RETRIES_KEY in base.meta and cleaned.get("max_attempts"):
+        cleaned["meta"] = {**cleaned.get("meta", base.meta), RETRIES_KEY: True}
     merged = replace(base, **cleaned)
     if merged.debounce is not None and (merged.unique or merged.serial):
         other = "unique" if merged.unique else "serial"

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import inspect
-import sys
 from collections.abc import Iterator
 
 from django.core import checks
 
 from django_belay.inputs import InputCodec, ModelInputCodec
-from django_belay.jobs import JobFunction
+from django_belay.jobs import JobFunction, find_named_object
 from django_belay.registry import JobDefinition
 
 
 def check_decorators(job: JobDefinition) -> Iterator[checks.CheckMessage]:
-    """Report a job whose name in its module refers to neither a job function nor the plain function."""
+    """Report a job whose name in its module was bound, after ``@job`` ran, to anything but a job function."""
     if type(job.codec) not in (InputCodec, ModelInputCodec):  # It is a task of django.tasks.
         return
     function = job.function
-    module = sys.modules.get(function.__module__)
-    named = getattr(module, function.__qualname__, function)
-    # A proxy passes isinstance(). With job(decorator(plain)), the name refers to a function inside the job's.
-    if type(named) is JobFunction or inspect.unwrap(function, stop=lambda inner: inner is named) is named:
+    named = find_named_object(function)
+    if (
+        named is None or named is job.earlier_object or type(named) is JobFunction
+    ):  # A proxy passes isinstance().
         return
     yield checks.Error(
         f"{function.__module__}.{function.__qualname__} has a decorator above @job, which workers would skip "

@@ -49,6 +49,8 @@ class NewJob:
     own_kinds: tuple[str, ...] = ()
     #: Whether a caller sees the insert's errors. See ``records/key_conflicts.py``.
     has_caller: bool = True
+    #: Why a new call must not have one of these keys, as ``"<option>: <reason>"``. It is not stored.
+    key_error: str | None = None
 
 
 # Not frozen or keyword-only: every claim builds these from tuples, and either option makes that slower.

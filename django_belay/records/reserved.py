@@ -261,8 +261,9 @@ SERIAL_TURN_KEY = _meta(
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
 UNIDENTIFIED_KEY = _meta(
-    "$unidentified", "The keys of `IDENTITY_META` that a job with a key lacks.", _HIDDEN, _NOT_FORKED
+    "$unidentified", "The keys of `meta` that the identity of a job with a key lacks.", _HIDDEN, _NOT_FORKED
 )
+RETRIES_KEY = _meta("$retries", "Whether the call of a `django.tasks` task asks for retries.", _HIDDEN)
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 
 # The unique keys of jobs.

@@ -44,7 +44,7 @@ from django_belay.tasks_backend._compat import (
     to_json,
 )
 from django_belay.tasks_backend._result import META_BACKEND, build_task_result, flip_priority, update_result
-from django_belay.tasks_backend._retries import META_RETRIES, asks_for_retries
+from django_belay.tasks_backend._retries import note_retries
 from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
 from django_belay.utils.log import get_logger
 
@@ -161,8 +161,6 @@ class BelayBackend(BaseTaskBackend):
         now = conf.clock().now()
         options = self._options(task)
         definition, meta = registry.get(task.module_path), {**options.meta, META_BACKEND: self.alias}
-        if asks_for_retries(options) and not asks_for_retries(definition.options):
-            meta[META_RETRIES] = True
         job = enqueue.JobBuilder(definition, replace(options, meta=meta), now).make((), arguments)
 
         @cache  # The signal's receivers and the caller get the same object.
@@ -231,9 +229,8 @@ class BelayBackend(BaseTaskBackend):
             "priority": flip_priority(int(task.priority)),
             "run_after": task.run_after,
         }
-        return merge_options(
-            self._defaults(), options, where=f"Task {task.module_path}", allowed=(*options, *ROW_OPTIONS)
-        )
+        where, allowed = f"Task {task.module_path}", (*options, *ROW_OPTIONS)
+        return note_retries(merge_options(self._defaults(), options, where=where, allowed=allowed))
 
     def _defaults(self) -> JobOptions:
         where = f'TASKS["{self.alias}"]["OPTIONS"]'

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final
 
 from django_belay.engine.run import Run
-from django_belay.records.reserved import CLEANUP
+from django_belay.records.reserved import CLEANUP, RETRIES_KEY
 from django_belay.registry import JobDefinition, JobOptions
 
-#: The ``meta`` key that is true if a call asks for retries although its task does not.
-META_RETRIES: Final = "task_retries"
+
+def note_retries(options: JobOptions) -> JobOptions:
+    """Return a task's options, with a ``meta`` that says if they ask for retries. ``merge_options()`` updates it."""
+    return replace(options, meta={**options.meta, RETRIES_KEY: asks_for_retries(options)})
 
 
 def asks_for_retries(options: JobOptions) -> bool:
@@ -25,8 +26,8 @@ def asks_for_retries(options: JobOptions) -> bool:
 def make_errors_final(run: Run, default_attempts: int) -> None:
     """Rule out retries for the rest of a run, unless they were asked for. Call this as the task's code starts."""
     job = run.job
-    # A job that was enqueued by its kind, or by an earlier release, has only its max_attempts to show it.
-    is_asked_by_call = job.max_attempts != default_attempts or META_RETRIES in job.meta
+    # A job that was enqueued by another SDK, or by an earlier release, has only its max_attempts to show it.
+    is_asked_by_call = job.meta.get(RETRIES_KEY, job.max_attempts != default_attempts)
     if not (is_asked_by_call or job.kind.startswith(CLEANUP)):
         run.definition = _without_default_retries(run.definition)
 

@@ -96,7 +96,7 @@ class Workflow(Group):
         node = Node(self, name, self._dep_names(name, deps), check_ignore(name, ignore))
         member = as_call(job, args, kwargs)
         row = member.row(self._now, path=f"{name}.input")
-        self._options[name] = member.options
+        self._note_member(name, member.options)
         self._rows.append(
             replace(
                 row,

@@ -22,6 +22,8 @@ from django_belay._api.results import (
     reject_wait_for_test_job,
     reject_wait_in_transaction,
 )
+from django_belay._compat.cpython import find_running_loop
+from django_belay.conf import tenants
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
 from django_belay.contract.doom import is_doomed
@@ -34,12 +36,15 @@ from django_belay.contract.workflow_graph import retriable
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
-from django_belay.engine.enqueueing.rows import count_times_from
+from django_belay.engine.enqueueing.refusals import check_new_keys
+from django_belay.engine.enqueueing.rows import count_times_from, move_to_schema
+from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
+from django_belay.records.tenancy import get_schema
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Controlled, MemberState
 from django_belay.storage.base.writes import CancelWorkflow, RetryWorkflow, list_members
@@ -61,6 +66,7 @@ class Group:
         self._id = prefix + Real.uuid4().hex if id is None else check_text("id", id)
         self._is_id_fixed = id is not None
         self._options: dict[str | None, JobOptions] = {}  # By member name.
+        self._added_in_loop: set[str | None] = set()
 
     @property
     def id(self) -> str:
@@ -72,6 +78,17 @@ class Group:
     def id(self, value: str) -> None:
         self._id, self._is_id_fixed = value, True
 
+    def _note_member(self, name: str, options: JobOptions) -> None:
+        self._options[name] = options
+        if find_running_loop():
+            self._added_in_loop.add(name)
+
+    def _assign_schema(self, row: NewJob, schema: str) -> NewJob:
+        """Give the caller's schema to a member that async code added. An event loop can't see the ORM's schema."""
+        if row.wf_name not in self._added_in_loop or get_schema(row.meta):
+            return row
+        return move_to_schema(schema, row, self._options[row.wf_name], conf.get(), conf.clock().now())
+
     def _insert(self, rows: Sequence[NewJob]) -> str:
         """Insert all members atomically, in the caller's transaction, and return the ID.
 
@@ -79,16 +96,20 @@ class Group:
             InvalidWorkflow: The ID, or a member's unique key or slot, is in use. Skipping that member would
                 leave the workflow incomplete. Nothing is written, and the transaction remains usable.
         """
+        if self._added_in_loop and (schema := tenants.get_current_schema()):
+            rows = [self._assign_schema(row, schema) for row in rows]
         now = conf.clock().now()
         rows = [count_times_from(now, row, self._options[row.wf_name]) for row in rows]
-        _check_keys(rows)
-        insertion = enqueue.insert_many(rows, now, workflow_id=self._id, is_random_id=not self._is_id_fixed)
+        insertion = enqueue.insert_many(
+            rows, now, workflow_id=self._id, is_random_id=not self._is_id_fixed, check=_check_keys
+        )
         self._id = insertion.workflow_id or self._id
         return self._id
 
 
-def _check_keys(rows: Sequence[NewJob]) -> None:
+def _check_keys(rows: Sequence[NewJob], settings: BaseSettings) -> None:
     """Reject debounced and serial members, and members that share a unique key, before anything is written."""
+    check_new_keys(rows, settings)
     names: dict[tuple[str, bool], str | None] = {}
     for row in rows:
         if get_serial_key(row.meta):

@@ -110,3 +110,47 @@ def test_jobs_finish_and_their_keys_are_kept(project, get_source):
         project.manage("belay_migrate")
     project.manage("belay_journal", "import", "jobs.belay")
     run(project, ROOT, f"{redeliver}; assert credit.enqueue('new').id > credit.enqueue('waiting').id")
+
+
+REFUSED = """
+    from django_belay import Batch, schedules
+    from django_belay.testing import drain
+    from django_belay.workflows import call_kind
+
+    @job
+    def digest(team: int):
+        note(f"digest {team}")
+
+    @job(serial="line")
+    def post():
+        note("post")
+
+    @job(max_attempts=1)
+    def parent(ctx):
+        digest.using(unique="digest-{team}").enqueue(1)
+        ctx.spawn("child", digest.using(serial="{team}"), {"team": 2})
+        batch = Batch()
+        batch.add(call_kind("shop.post"))
+        batch.enqueue()
+        ctx.wait_signal("go", scope="all")
+        note("parent")
+
+    def start():
+        parent.enqueue()
+        drain()
+        schedules.put("digest", "@every 3650d", digest, {"team": 3}, unique="digest-{team}")
+
+    def finish():
+        assert schedules.get("digest").next_run
+        schedules.pause("digest"), schedules.resume("digest"), schedules.run_now("digest")
+        client.signal("all", "go")
+        drain()
+"""
+
+
+@pytest.mark.parametrize("storage", ["journal", "postgres"])
+def test_calls_and_schedules_that_were_accepted_are_not_refused(project, get_source):
+    project.create(REFUSED)
+    run(project, get_source("1.5"), "start()")
+    run(project, ROOT, "finish()")
+    assert sorted(project.notes()) == ["digest 1", "digest 2", "digest 3", "parent", "post"]

@@ -72,11 +72,12 @@ def test_own_setup_keeps_working(project, get_source, before):
             print(within(schema, chat.using(unique="chat").enqueue).duplicate)
             within(schema, client.send, "chat", f"to {schema}")
         print(chat.using(unique="chat", meta={"tenant": "south"}).enqueue().duplicate)
+        print(within("north", chat.using(unique="chat", meta={"tenant": "south"}).enqueue).duplicate)
         within("south", chunked.enqueue)
         within("north", put, "digest"), within("south", put, "new")
         within("south", schedules.run_now, "digest"), schedules.run_now("new")
     """)
-    assert output.split() == ["True", "False", "True"]
+    assert output.split() == ["True", "False", "True", "True"]
     project.work()
     expected = [
         f"{name} {one}" for one in ("north", "south") for name in ("greeting", "child", "chunk", f"to {one}")

@@ -86,7 +86,7 @@ PROTECTIONS: Final = (
     Protection(
         "a key's placeholder is refused",
         "engine/enqueueing/rows.py",
-        "self._keys.refuse_placeholders(name, key, value)",
+        "job.key_error = self._keys.describe_placeholder(name, key, value)",
         "pass",
         "tests/integration/api/test_key_rules.py::test_key_with_a_placeholder_is_refused[enqueue]",
     ),
@@ -775,6 +775,20 @@ PROTECTIONS: Final = (
         " and new not in taken",
         "",
         "tests/integration/api/test_identity.py::test_call_is_not_merged_into_the_next_job_of_another_tenant",
+    ),
+    Protection(
+        "tenants: a member that async code added gets the caller's schema",
+        "workflows/_handle.py",
+        "self._added_in_loop.add(name)",
+        "pass",
+        "tests/projects/test_tenants.py::test_schema_of_async_groups_and_of_copied_meta",
+    ),
+    Protection(
+        "tenants: the meta option does not choose the schema",
+        "engine/enqueueing/rows.py",
+        "meta[SCHEMA_KEY] = captured[SCHEMA_KEY]",
+        "pass",
+        "tests/projects/test_tenants.py::test_schema_of_async_groups_and_of_copied_meta",
     ),
     Protection(
         "identity: a key is refused until the project chooses",

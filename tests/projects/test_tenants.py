@@ -162,6 +162,37 @@ def test_schedule_names_its_schema_and_keeps_it(project):
     assert project.notes() == ["all public", "digest north", "site public", "digest north"]
 
 
+def test_schema_of_async_groups_and_of_copied_meta(project):
+    jobs = """
+    from django_belay import Batch
+
+    @job(max_attempts=1)
+    async def groups():
+        batch, workflow = Batch(on_complete=workflows.call(plain, "completion")), workflows.Workflow()
+        batch.add(plain.using(unique=Unique(lambda name: name, within="3650d")), "batch")
+        batch.add_many(workflows.call_kind("shop.plain", unique=Unique(scope="always")), [{"name": "many"}])
+        workflow.add("only", plain, "workflow")
+        await batch.aenqueue(), await workflow.aenqueue()
+
+    @job(max_attempts=1)
+    def dispatch(ctx):
+        for schema in "north", "south":
+            with schema_context(schema):
+                plain.using(meta=ctx.meta).enqueue("copied")
+                groups.enqueue()
+    """
+    tenant_site.create(project, JOBS + jobs)
+    output = project.python("""
+        dispatch.enqueue()
+        drain()
+        with schema_context("north"):
+            print(plain.using(unique=Unique(scope="always")).enqueue("many").duplicate)
+    """)
+    names = "batch", "completion", "copied", "many", "workflow"
+    assert sorted(project.notes()) == [f"{name} {schema}" for name in names for schema in ("north", "south")]
+    assert output == "True"
+
+
 def test_recorded_enqueue_belongs_to_its_schema(project):
     jobs = """
     @job(unique="everyone")

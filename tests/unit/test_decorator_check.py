@@ -31,6 +31,8 @@ def register(function):
         ("@atomic\n@job\ndef close(): ...", True),
         ("@without_wraps\n@job(queue='default')\ndef close(): ...", True),
         ("@proxy\n@job\ndef close(): ...", True),
+        ("def close(): ...\nclose = atomic(job(close))", True),
+        ("def close(): ...\nrun, close = close, proxy(close)\nlater = job(run)", False),
         ("@job\n@atomic\ndef close(): ...", False),
         ("@register\n@job\ndef close(): ...", False),
         ("def close(): ...\nlater = job(close)", False),

@@ -87,7 +87,6 @@ def _build_follow_up(
         meta_sources=(),
         now=services.clock.now(),
         registry=services.registry,
-        is_follow_up=True,
     )
     return builder.make(
         value,

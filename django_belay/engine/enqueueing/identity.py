@@ -40,9 +40,18 @@ def get_identity(meta: Mapping[str, JSON], settings: BaseSettings, *, with_schem
     The schema is left out if another item names it, so a project that captures the schema itself has one set of
     keys for a tenant, whichever schema enqueues for it.
     """
-    items = _list_items(meta, settings.identity_meta or ())
-    is_named = any(value == meta.get(SCHEMA_KEY) for _, value in items)
-    return items if is_named or not with_schema else _list_items(meta, list_names(settings))
+    if (
+        with_schema
+        and not _names_schema(meta, settings)
+        and SCHEMA_KEY not in (meta.get(UNIDENTIFIED_KEY) or ())
+    ):
+        return _list_items(meta, list_names(settings))
+    return _list_items(meta, settings.identity_meta or ())
+
+
+def _names_schema(meta: Mapping[str, JSON], settings: BaseSettings) -> bool:
+    schema = meta.get(SCHEMA_KEY)
+    return schema is not None and any(meta.get(name) == schema for name in settings.identity_meta or ())
 
 
 def list_earlier_identities(
@@ -63,9 +72,17 @@ def _list_items(meta: Mapping[str, JSON], names: Iterable[str]) -> Identity:
     return [[name, meta[name]] for name in sorted(names) if meta.get(name) is not None]
 
 
-def note_missing(meta: Mapping[str, JSON], settings: BaseSettings) -> dict[str, JSON]:
-    """Return what a job with a key adds to its ``meta``, so that it isn't taken for one from before the setting."""
+def note_missing(
+    meta: Mapping[str, JSON], captured: Mapping[str, JSON], settings: BaseSettings
+) -> dict[str, JSON]:
+    """Return what a job with a key adds to its ``meta``, so that it isn't taken for one from before the setting.
+
+    ``captured`` is what the ``META`` functions returned. If that names the schema and the call names another tenant,
+    the caller's schema is no part of the identity.
+    """
     missing = [name for name in settings.identity_meta or () if name not in meta]
+    if _names_schema(captured, settings) and not _names_schema(meta, settings):
+        missing.append(SCHEMA_KEY)
     return {UNIDENTIFIED_KEY: missing} if missing else {}
 
 

@@ -166,20 +166,20 @@ class CallKeys:
                     former[old] = old
         return with_former(result, former)
 
-    def refuse_placeholders(self, name: str, key: str, input: dict[str, Any]) -> None:
-        """Raise ``InvalidInput`` if a call's key has a parameter's placeholder that its arguments didn't put there."""
+    def describe_placeholder(self, name: str, key: str, input: dict[str, Any]) -> str | None:
+        """Return an error if a call's key has a parameter's placeholder that its arguments didn't put there."""
         if not has_placeholder(key):
-            return
+            return None
         definition = self._definition
         arguments = decrypt_if_needed(input, self._secrets) if definition else input
         parameters = {*arguments, *(list_parameters(definition) if definition else ())}
         for placeholder, parameter in find_placeholders(key, parameters).items():
-            if json_text(placeholder)[1:-1] not in json_text(arguments):
-                raise InvalidInput(
-                    f"the key contains the text {placeholder!r}, which is not filled in, so calls with any "
-                    f"{parameter} would share it; use a function that returns an f-string instead",
-                    path=name,
+            if json_text(placeholder)[1:-1].casefold() not in json_text(arguments).casefold():
+                return (
+                    f"{name}: the key contains the text {placeholder!r}, which is not filled in, so calls with "
+                    f"any {parameter} would share it; use a function that returns an f-string instead"
                 )
+        return None
 
     def _list_arguments(self, function: Callable[..., str], input: dict[str, Any]) -> list[Mapping[str, Any]]:
         """Return the arguments for a key function, followed by any others that earlier releases passed to it.

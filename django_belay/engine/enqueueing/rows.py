@@ -18,11 +18,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import orjson
 
-from django_belay.contract.encryption import encrypt, is_encrypted
+from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_size import INPUT_SETTING, to_bounded_jsonb
 from django_belay.contract.json_value import MAX_DEPTH, JsonRules, check_json, dump_jsonb, normalize_json
@@ -30,7 +31,7 @@ from django_belay.contract.uniqueness import window_key
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.enqueueing.former_keys import keep_identity, list_versions, with_former
 from django_belay.engine.enqueueing.identity import note_missing
-from django_belay.engine.enqueueing.keys import CallKeys, Decode
+from django_belay.engine.enqueueing.keys import CallKeys, Decode, PartitionedInput
 from django_belay.engine.legacy.inputs import CopiedInput
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
@@ -41,7 +42,14 @@ from django_belay.parsing.durations import as_seconds, to_timedelta
 from django_belay.records.arguments import encode_zones
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
-from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY, SERIAL_KEY, SHARED_KEY, copy_meta
+from django_belay.records.reserved import (
+    INPUT_ORDER_KEY,
+    INPUT_ZONES_KEY,
+    SCHEMA_KEY,
+    SERIAL_KEY,
+    SHARED_KEY,
+    copy_meta,
+)
 from django_belay.registry import (
     Debounce,
     JobDefinition,
@@ -126,9 +134,8 @@ def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterat
 class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
-    See ``CallKeys`` for ``decode``. With ``is_follow_up``, the row follows from a job that was already accepted, so a
-    placeholder in a key doesn't prevent it. See ``describe_order()`` for ``named_objects``. If that is ``None``, no order
-    is stored.
+    See ``CallKeys`` for ``decode``, and ``describe_order()`` for ``named_objects``. If that is ``None``, no order is
+    stored. Pass the rows of a new call to ``check_new_keys()``.
 
     Attributes:
         is_constant: Whether the rows depend only on the kind, the options, the settings and their input.
@@ -144,25 +151,25 @@ class RowBuilder:
         decode: Decode | None = None,
         registry: Registry = registry,
         *,
-        is_follow_up: bool = False,
         named_objects: int | None = 1,
     ) -> None:
-        self._is_follow_up = is_follow_up
         self._named_objects = named_objects
         self._limits = limits
         self._options = options
         self._now = now
 
-        meta = collect_meta(meta_sources)
+        meta = captured = collect_meta(meta_sources)
         if options.meta:  # This resolves lazy strings.
             meta = {**meta, **normalize_json(dict(options.meta), JsonRules.envelope())}
+            if SCHEMA_KEY in captured:  # The option may be a copy of another job's meta.
+                meta[SCHEMA_KEY] = captured[SCHEMA_KEY]
         if meta:
             meta = copy_meta(meta)
         budget = options.budget
         if budget and budget.include_children:
             meta[SHARED_KEY] = True
         if options.unique or options.debounce or options.serial:
-            meta.update(note_missing(meta, limits))
+            meta.update(note_missing(meta, captured, limits))
         self._kind, self._meta, self._last_meta = kind, meta, meta
         self._shared: dict[str, Any] = {
             "priority": options.priority,
@@ -222,7 +229,7 @@ class RowBuilder:
         meta = self._build_meta(stored, data if copy else None, zones) if has_details else self._meta
         job = NewJob(self._kind, options.queue, stored, meta, **self._shared, **fields)
         job.partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
-        self._check_key("partition_key", job.partition_key, value)
+        self._check_key(job, "partition_key", job.partition_key, value)
         if options.unique:
             job = self._make_unique(job, options.unique, value)
         if options.debounce:
@@ -244,19 +251,19 @@ class RowBuilder:
             self._last_meta = last = meta
         return last
 
-    def _get_key(self, name: str, option: KeyOption | None, value: dict[str, Any]) -> str | None:
+    def _get_key(self, job: NewJob, name: str, option: KeyOption | None, value: dict[str, Any]) -> str | None:
         key = self._keys.get(name, option, value)
-        self._check_key(name, key, value)
+        self._check_key(job, name, key, value)
         return key
 
-    def _check_key(self, name: str, key: str | None, value: dict[str, Any]) -> None:
-        if key and not self._is_follow_up:
-            self._keys.refuse_placeholders(name, key, value)
+    def _check_key(self, job: NewJob, name: str, key: str | None, value: dict[str, Any]) -> None:
+        if key and not job.key_error:
+            job.key_error = self._keys.describe_placeholder(name, key, value)
 
     # Each of these leaves the row as it is if the option's function returns None for the call.
 
     def _make_unique(self, job: NewJob, unique: Unique, value: dict[str, Any]) -> NewJob:
-        key = self._get_key("unique", unique.key, value)
+        key = self._get_key(job, "unique", unique.key, value)
         if not key:
             return job
         if get_key(unique.key) is not True and not is_shared(unique.key, "kinds"):
@@ -276,7 +283,7 @@ class RowBuilder:
 
     def _make_debounced(self, job: NewJob, debounce: Debounce, value: dict[str, Any]) -> NewJob:
         """Return the row of a call of a debounced job. See ``records/debounce.py``."""
-        key = self._get_key("debounce", debounce.key, value)
+        key = self._get_key(job, "debounce", debounce.key, value)
         if not key:
             return job
         delay = as_seconds(debounce.delay) or 0
@@ -296,7 +303,7 @@ class RowBuilder:
 
     def _make_serial(self, job: NewJob, value: dict[str, Any]) -> NewJob:
         """Return a row that waits in its serial key's line. See ``records/lines.py``."""
-        key = self._get_key("serial", self._options.serial, value)
+        key = self._get_key(job, "serial", self._options.serial, value)
         if not key:
             return job
         former_keys = self._keys.list_former_keys(self._options.serial, key, value)
@@ -403,6 +410,19 @@ def count_times_from(now: datetime, job: NewJob, options: JobOptions) -> NewJob:
         )
         job = replace(job, unique_key=with_former(key, {old: old for old in former}))
     return job
+
+
+def move_to_schema(
+    schema: str, job: NewJob, options: JobOptions, limits: BaseSettings, now: datetime
+) -> NewJob:
+    """Return a row that was built earlier with these options, with a tenant's schema and its unique key there."""
+    job = replace(job, meta={**job.meta, SCHEMA_KEY: schema})
+    if not job.unique_key or not options.unique:
+        return job
+    input = job.input.passed if isinstance(job.input, PartitionedInput) else job.input
+    decode = None if job.kind in registry else partial(decrypt_if_needed, keys=limits.encryption_keys)
+    rows = RowBuilder(job.kind, JobOptions(unique=options.unique, meta=job.meta), limits, (), now, decode)
+    return replace(job, unique_key=rows.make(input, b"").unique_key)
 
 
 def _ready_at(run_after: datetime | timedelta, now: datetime) -> datetime:

@@ -78,7 +78,11 @@ def test_every_field_is_stored(store: Storage, clock: SimClock) -> None:
     )
     [inserted] = store.insert_jobs([new], now=clock.now())
     job = store.get_job(inserted.job_id)
-    for name in set(NewJob.__slots__) - {"own_kinds", "has_caller"}:  # These only direct the insert.
+    for name in set(NewJob.__slots__) - {
+        "own_kinds",
+        "has_caller",
+        "key_error",
+    }:  # These only direct the insert.
         stored, expected = getattr(job, name), getattr(new, name)
         assert (tuple(stored) if name in ("wf_deps", "wf_ignore") else stored) == expected, name
     assert inserted.state == "held"

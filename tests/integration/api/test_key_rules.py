@@ -112,6 +112,12 @@ def test_key_that_only_resembles_a_template_is_accepted(key):
 
 
 @pytest.mark.django_db
+def test_key_may_change_the_case_of_its_data():
+    mail = job(kind="keys.mail", unique=lambda subject: subject.lower())(lambda name, subject: None)
+    assert mail.enqueue("Ann", "Hello {Name}").job.unique_key == "hello {name}"
+
+
+@pytest.mark.django_db
 def test_placeholder_does_not_lose_a_failure_handler(clock):
     cell = Cell(clock, "none")
     cell.options["serial"] = lambda: "order-{continues}"

@@ -88,11 +88,18 @@ def test_call_asks_for_retries(define, attempts):
     assert run(failing, NO_USER) == ["failed"]
 
 
-@pytest.mark.parametrize(("options", "state"), [({}, "failed"), ({"max_attempts": 3}, "ready")])
+@pytest.mark.parametrize(("options", "state"), [({}, "failed"), ({"max_attempts": 20}, "ready")])
 def test_task_that_is_enqueued_by_its_kind(define, options, state):
     handle = client.enqueue_job(define({}).module_path, {"args": [NO_USER]}, **options)
     drain()
     assert handle.refresh().state == state
+
+
+def test_error_stays_final_if_the_default_changes(define, settings):
+    handle = client.get(int(define({}).enqueue(NO_USER).id))
+    settings.BELAY = {**settings.BELAY, "MAX_ATTEMPTS": 5}
+    drain()
+    assert handle.refresh().state == "failed"
 
 
 def ask_to_wait() -> None:

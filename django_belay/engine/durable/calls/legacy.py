@@ -20,7 +20,7 @@ from django_belay.engine.options import MetaSource
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.arguments import without_details
 from django_belay.records.legacy import has_needed_review
-from django_belay.records.reserved import AWAIT, LOCALE_KEY, SCHEMA_KEY, SPAWN, UNIDENTIFIED_KEY
+from django_belay.records.reserved import AWAIT, LOCALE_KEY, RETRIES_KEY, SCHEMA_KEY, SPAWN, UNIDENTIFIED_KEY
 from django_belay.records.step_history import read_value, without_until
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def list_traced_keys(sources: Sequence[MetaSource]) -> set[str]:
 
 def describe_row(job: NewJob, key: str, traced: set[str]) -> list[JSON]:
     """Return an enqueue's identity after its kind. It included the queue and all other options of the row."""
-    ignored = {*traced, LOCALE_KEY, SCHEMA_KEY, UNIDENTIFIED_KEY}
+    ignored = {*traced, LOCALE_KEY, RETRIES_KEY, SCHEMA_KEY, UNIDENTIFIED_KEY}
     meta = {name: value for name, value in without_details(job.meta).items() if name not in ignored}
     return [job.queue, job.input, meta, key, job.partition_key, job.workflow_id, job.wf_name]
 

@@ -21,7 +21,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
-from django_belay.engine.enqueueing.identity import require_decision
+from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.engine.enqueueing.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
 from django_belay.engine.telemetry import call_hook, format_count
 from django_belay.exceptions import (
@@ -174,7 +174,7 @@ class ChildJobs:
         if may_have_turn(self._run.job):
             inherited[SERIAL_ANCESTOR_KEY] = True
         rows = [replace(row, meta={**row.meta, **inherited}) for row in rows] if inherited else rows
-        require_decision(rows, services.options)
+        check_new_keys(rows, services.options)
         return self._steps.retry(lambda: keep_former_keys(rows, services.storage))
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> Sequence[Inserted]:

@@ -115,7 +115,6 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),
-        is_follow_up=True,
         named_objects=None if has_older_order(job, definition.codec) else definition.codec.named_objects,
     )
     value, data = definition.codec.encode_json(
