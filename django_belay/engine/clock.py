@@ -35,15 +35,16 @@ class SystemClock:
         return datetime.now(UTC) - self.lead
 
 
-def measure_skew(clock: Clock, read_clock: Callable[[], datetime]) -> timedelta:
-    """Return how far a clock is ahead of the storage backend's, before its ``lead`` is allowed for."""
+def measure_skew(clock: Clock, read_clock: Callable[[], datetime]) -> tuple[datetime, timedelta]:
+    """Return a clock's time and how far it is ahead of the storage backend's, both without allowing for its ``lead``."""
 
     def read_own() -> datetime:
         return datetime.now(UTC) if type(clock) is SystemClock else clock.now()
 
     before, storage_time, after = read_own(), read_clock(), read_own()
     # Do not count the query's round-trip time as skew.
-    return min(max(storage_time, before), after) - storage_time
+    now = min(max(storage_time, before), after)
+    return now, now - storage_time
 
 
 class LeadCheck:
@@ -62,7 +63,7 @@ class LeadCheck:
         offset_s = time.time() - now_s
         if now_s - self._measured_at < _MEASURE_INTERVAL_S and abs(offset_s - self._offset_s) < _MIN_CHANGE_S:
             return
-        skew = measure_skew(self._clock, self._read_clock)
+        _, skew = measure_skew(self._clock, self._read_clock)
         lead = skew if skew > MAX_LEAD else timedelta(0)
         if abs(lead - SystemClock.lead).total_seconds() > _MIN_CHANGE_S:
             SystemClock.lead = lead

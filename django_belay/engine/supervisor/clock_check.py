@@ -30,9 +30,8 @@ class ClockCheck:
 
     def read(self) -> datetime | None:
         """Return this node's time, or ``None`` if it differs too much from the storage backend's."""
-        clock, storage = self._services.clock, self._services.storage
-        now = clock.now()  # First, because the clock may jump after it has been checked.
-        skew_s = measure_skew(clock, storage.read_clock).total_seconds()
+        now, skew = measure_skew(self._services.clock, self._services.storage.read_clock)
+        skew_s = skew.total_seconds()
         tolerated_s = self._services.options.lease_ttl.total_seconds() / 3
         with self._lock:
             self.skew_s = skew_s if abs(skew_s) > min(tolerated_s, MAX_UNREPORTED_S) else 0.0
