@@ -192,7 +192,10 @@ def _decorate(
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         body = functools.partial(function, *args, **kwargs)
         if (job_run := current_job_run.get() or join_submitter()) is None:
-            if starter := find_starter():
+            starter = find_starter()
+            if starter and starter.is_daemon:
+                starter.threads.note_unrecorded(name, starter.sequence)
+            elif starter:
                 call = starter.call_async if is_async else starter.call
                 return call(functools.partial(wrapper, *args, **kwargs))
             if is_worker and current_run.get() is None:
@@ -208,13 +211,13 @@ def _decorate(
 
 
 def _report_unknown_thread(name: str, *, has_cost: bool) -> None:
-    """Reject or warn of a step in a thread that no running job is known to have started."""
+    """Reject or warn of a step in a thread that is not known to work for a running job."""
     thread = threading.current_thread()
     if thread is threading.main_thread() or thread.name.startswith("belay-"):
         return
     problem = (
         f"Step {name!r} was called in a thread that belongs to no running job, so it cannot be recorded or "
-        "charged. Wait for the thread in the job that starts it, and leave PATCH_STDLIB on."
+        "charged. Use a ThreadPoolExecutor, or call it with contextvars.copy_context().run."
     )
     if has_cost:
         raise ConfigurationError(problem)

@@ -22,6 +22,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
+from django_belay.engine.caller.threads import find_owner
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
 from django_belay.engine.enqueueing.keys import Decode
 from django_belay.engine.enqueueing.refusals import check_new_keys
@@ -130,6 +131,8 @@ def insert_many(
     ``check`` may refuse the rows, unless an earlier run has inserted them.
     """
     caller = find_running_job()
+    if caller is None and (owner := find_owner()):
+        return owner.call(partial(insert_many, jobs, now, is_random_id=is_random_id, check=check, **options))
     if caller is None or not jobs:
         check(jobs, conf.get())
         return insert_rows(jobs, now, **options)

@@ -85,8 +85,22 @@ def patch_executor_submit(submit: Any) -> None:
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
 
 
-def patch_thread_start(start: Any) -> None:
+def patch_thread(*, init: Any, start: Any) -> None:
+    threading.Thread.__init__ = init  # type: ignore[method-assign]
     threading.Thread.start = start  # type: ignore[method-assign]
+
+
+class _Inherited(int):
+    """The ``daemon`` flag of a thread that only has it because its creator does, as a worker's threads do."""
+
+
+def mark_daemon_inherited(thread: threading.Thread) -> None:
+    if thread.daemon:
+        vars(thread)["_daemonic"] = _Inherited(True)
+
+
+def is_declared_daemon(thread: threading.Thread) -> bool:
+    return bool(thread.daemon) and not isinstance(thread.daemon, _Inherited)
 
 
 def is_executor_thread(thread: threading.Thread) -> bool:

@@ -37,9 +37,16 @@ PROTECTIONS: Final = (
     Protection(
         "a plain thread's steps are recorded",
         "engine/durable/pools.py",
-        "    cpython.patch_thread_start(start)\n",
+        "    cpython.patch_thread(init=init, start=start)\n",
         "",
         "tests/integration/api/test_plain_threads.py::test_each_call_runs_once[equal_calls]",
+    ),
+    Protection(
+        "a daemon thread belongs to no job",
+        "_compat/cpython.py",
+        "    return bool(thread.daemon) and not isinstance(thread.daemon, _Inherited)\n",
+        "    return False\n",
+        "tests/integration/api/test_plain_threads.py::test_step_in_a_shared_thread_is_not_recorded_for_its_starter",
     ),
     Protection(
         "a delivery satisfies only one wait",

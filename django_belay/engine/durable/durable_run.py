@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from contextlib import suppress
 from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
@@ -21,6 +22,7 @@ from django_belay.engine.caller.threads import Threads
 from django_belay.engine.durable import run_end
 from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.handlers import HandlerMissed
+from django_belay.engine.durable.calls.keys import call_off_loop
 from django_belay.engine.durable.calls.limit_usage import Throttles
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
 from django_belay.engine.durable.calls.refusals import Refusals
@@ -33,10 +35,11 @@ from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.suspension import Wait, build_suspension
 from django_belay.engine.durable.tasks import track_tasks
 from django_belay.engine.endings.decision import Ending
+from django_belay.engine.endings.outcomes import is_final
 from django_belay.engine.limits.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
+from django_belay.exceptions import BudgetStop, Cancel, ConfigurationError, Fail, Interrupt, Park, Snooze
 from django_belay.records.messages import find_continuation
 from django_belay.records.run_rules import SITE_URLS, get_url_rule
 from django_belay.records.step_history import without_try
@@ -251,12 +254,40 @@ class DurableRun:
         if self._failures:
             self._release_failures(keep=frames.find_related([error]).values())
         self._continuation = None if error is None else find_continuation(error)
+        if self.threads and self.threads.unrecorded and not self._continuation:
+            self._check_daemons(self.threads, error)
         if self._calls:
             error = None if self._continuation else error
             self._finish(error)
         elif error is None and self.root.unawaited:
             self.root.unawaited.check()
         return self._continuation is not None
+
+    def _check_daemons(self, threads: Threads, error: BaseException | None) -> None:
+        """Freeze a job that is going to run again, if it would then repeat a step that has no record."""
+        run, calls, step = self.run, self.calls, threads.find_repeated()
+        ending = calls.stop or error
+        if step is None or run.is_interrupted or run.definition.extension or calls.cleanup.is_requested:
+            return
+        is_retried = isinstance(ending, Exception) and not is_final(ending, run.job, run.definition.options)
+        if (is_retried or isinstance(ending, Park | Snooze)) and not self.steps.is_read_only:
+            problem = (
+                f"started a daemon thread that called step {step!r}, which is not recorded and may run again when "
+                "the job continues. Use a ThreadPoolExecutor, or a thread that is not a daemon."
+            )
+            refusal = ConfigurationError(f"Job {run.job.id} {problem}")
+            calls.replace_stop(calls.mismatch(refusal, f"It {problem}"))
+
+    def note_daemon_call(self, step: str, sequence: CallSequence) -> None:
+        """Record that a handler's daemon thread calls a step. This blocks, but never interrupts the thread."""
+        calls = self.calls
+
+        def record() -> None:
+            calls.handlers.note_call(step, sequence, calls.handlers.find(sequence))
+            calls.deferred.record_caught()
+
+        with suppress(Interrupt):
+            call_off_loop(record, self.services.hooks)
 
     def _finish(self, error: BaseException | None) -> None:
         """Note how the job's function has ended, or raise the error that ends the run instead."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from threading import Lock, Thread
@@ -37,6 +37,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import call_for_handler, is_handling_interrupt
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.run import Run, active_run, current_run
+from django_belay.exceptions import Interrupt
 from django_belay.records.step_history import join_path
 
 _lock = Lock()
@@ -44,8 +45,8 @@ _lock = Lock()
 
 @cache
 def track_pools() -> None:
-    """Wrap ``ThreadPoolExecutor.submit()`` and ``Thread.start()``, unless that has been done."""
-    thread_start = Thread.start
+    """Wrap ``ThreadPoolExecutor.submit()`` and the creation and start of a ``Thread``, unless that has been done."""
+    thread_init, thread_start = Thread.__init__, Thread.start
     executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(executor_submit)
@@ -61,15 +62,32 @@ def track_pools() -> None:
             future.add_done_callback(task[0].calls.pool_calls.discard)
         return future
 
+    @wraps(thread_init)
+    def init(self: Thread, *args: Any, **kwargs: Any) -> None:
+        thread_init(self, *args, **kwargs)
+        if kwargs.get("daemon") is None and find_caller():
+            cpython.mark_daemon_inherited(self)
+
     @wraps(thread_start)
     def start(self: Thread) -> None:
-        starter = _create_starter(self) or find_starter()
-        if starter:
-            starters.setdefault(self, starter)
+        # A pool's threads serve whichever job submits a call.
+        starter = None if cpython.is_executor_thread(self) else _create_starter(self) or find_starter()
+        if starter and self not in starters:
+            is_daemon = starter.is_daemon or cpython.is_declared_daemon(self)
+            starters[self] = starter._replace(is_daemon=is_daemon)
+            if not is_daemon:
+                vars(self)["run"] = partial(_run, self, self.run)
         thread_start(self)
 
     cpython.patch_executor_submit(submit)
-    cpython.patch_thread_start(start)
+    cpython.patch_thread(init=init, start=start)
+
+
+def _run(thread: Thread, run: Callable[[], None]) -> None:
+    """Run a job's thread, which ends without a traceback if the job is stopped."""
+    del vars(thread)["run"]
+    with suppress(Interrupt):
+        run()
 
 
 def joined(job_run: DurableRun) -> DurableRun:
@@ -80,14 +98,15 @@ def joined(job_run: DurableRun) -> DurableRun:
 
 
 def _create_starter(thread: Thread) -> Starter | None:
-    """Return the caller as the starter of a thread. A pool's threads serve whichever job submits a call."""
+    """Return the caller as the starter of a thread, if it is a running job."""
     caller = find_caller()
-    if caller is None or caller[0].has_returned or cpython.is_executor_thread(thread):
+    if caller is None or caller[0].has_returned:
         return None
     job_run, outer = caller[0], find_sequence(caller[1])
+    is_daemon = cpython.is_declared_daemon(thread)
     with _lock:
         threads = job_run.threads = job_run.threads or Threads(job_run)
-        threads.may_call |= not thread.daemon
+    threads.add(outer.parents, is_daemon=is_daemon)
     sequence = CallSequence(
         outer=outer,
         path=outer.path,
@@ -98,7 +117,7 @@ def _create_starter(thread: Thread) -> Starter | None:
         counts=outer.counts,
         tasks=outer.tasks,
     )
-    return Starter(threads, sequence)
+    return Starter(threads, sequence, is_daemon)
 
 
 def _create_task(function: Any) -> PoolTask | None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 
 from django_belay import bulk, client, step
 from django_belay.engine.endings.finishing import Finisher
-from django_belay.exceptions import BelayError, Interrupt, JobError, LeaseLost, SignalTimeout
+from django_belay.exceptions import BelayError, JobError, LeaseLost, SignalTimeout
 from django_belay.testing import drain
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import belay_jobs, charge, down, rerun, resume, run, ship, unfreeze
@@ -31,11 +31,7 @@ def in_pool(function, *args):
 
 
 def in_thread(function, *args):
-    def call():
-        with suppress(Interrupt, CancelledError):
-            function(*args)
-
-    thread = threading.Thread(target=call)
+    thread = threading.Thread(target=function, args=args)
     thread.start()
     thread.join()
 
@@ -54,6 +50,9 @@ CALLS = {
     "pool": lambda ctx, what: in_pool(do, what),
     "named step in a pool": lambda ctx, what: in_pool(ctx.step, what, done.append, what),
     "thread": lambda ctx, what: in_thread(do, what),
+    "named step in a thread": lambda ctx, what: in_thread(ctx.step, what, done.append, what),
+    "thread's spawn": lambda ctx, what: in_thread(ctx.spawn, what, later, {"what": what}),
+    "thread's child": lambda ctx, what: in_thread(ctx.call, later, what),
     "async_to_sync": lambda ctx, what: async_to_sync(in_task)(what),
     "child": lambda ctx, what: ctx.call(later, what),
     "spawn": lambda ctx, what: ctx.spawn(what, later, {"what": what}),

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 
 from django_belay.engine.caller.current import find_caller
 from django_belay.engine.caller.sequences import CallSequence, get_sequence
+from django_belay.engine.caller.threads import find_starter
 from django_belay.engine.durable.arguments.state import ArgumentState
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.backoffs import Backoffs
@@ -251,13 +252,19 @@ class Calls:
         """Note a ``ctx.step()`` call or a spawn that is about to begin, in case a handler makes it."""
         if self._stop is not None:
             return
-        # A pool thread may not have joined the job yet.
-        caller = find_caller() if self.sequence is self.root else None
-        sequence = find_sequence(caller[1] if caller and caller[1].submitted_at else self.sequence)
+        sequence = find_sequence(self._find_thread() or self.sequence)
         if handlers := self.handlers.find(sequence):
             self.handlers.note_call(name, sequence, handlers)
         elif self.steps.has_history and self.history.loaded:
             self.check_handler(self.handlers.find_missed(sequence, name))
+
+    def _find_thread(self) -> CallSequence | None:
+        """Return the sequence of a thread that has the job's ``ctx``, but not its context variables."""
+        caller = find_caller()
+        if caller:
+            return caller[1] if self.sequence is self.root and caller[1].submitted_at else None
+        starter = find_starter()
+        return starter.sequence if starter and self.root in starter.sequence.chain() else None
 
     def miss_handler(self, entrance: Entrance | None) -> HandlerMissed | None:
         """Stop the run if it has missed a handler, unless it is being cancelled. Return the error that ends it."""
