@@ -43,7 +43,13 @@ from django_belay.tasks_backend._compat import (
     task_signals,
     to_json,
 )
-from django_belay.tasks_backend._result import META_BACKEND, build_task_result, flip_priority, update_result
+from django_belay.tasks_backend._result import (
+    META_BACKEND,
+    build_task_result,
+    flip_priority,
+    to_task_status,
+    update_result,
+)
 from django_belay.tasks_backend._retries import note_retries
 from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
 from django_belay.utils.log import get_logger
@@ -183,9 +189,7 @@ class BelayBackend(BaseTaskBackend):
             try:
                 return self.get_result(str(holder.job_id))
             except TaskResultDoesNotExist:  # The job is not a task, or only its key has been kept.
-                is_done = holder.state == "succeeded"
-                status = TaskResultStatus.SUCCESSFUL if is_done else TaskResultStatus.READY
-                return replace(result(holder.job_id), status=status)
+                return replace(result(holder.job_id), status=to_task_status(holder.state))
 
         returned: list[AnyResult] = []
 

@@ -112,6 +112,20 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_kept_keys.py::test_key_outlives_its_job[postgres]",
     ),
     Protection(
+        "a forked job's always key outlives it",
+        f"{_SQL}/retention/delete_jobs.sql",
+        "WHERE s.is_fork",
+        "WHERE false",
+        "tests/behaviour/storage/test_kept_keys.py::test_key_of_a_forked_job_outlives_it",
+    ),
+    Protection(
+        "a job whose key was reused stays pruned",
+        "storage/journal/store/retention.py",
+        "job.finished_at < taken_at",
+        "False",
+        "tests/behaviour/journal/test_takeover.py::test_pruned_job_does_not_come_back_beside_the_next_holder_of_its_key",
+    ),
+    Protection(
         "a pruned job's key is written before the journal hides the job",
         "storage/journal/store/kept_keys.py",
         "        return []",

@@ -253,6 +253,21 @@ def test_always_key_outlives_its_job(way, clock):
 
 
 @pytest.mark.django_db
+def test_duplicate_of_a_forked_task_does_not_look_pending_after_pruning(clock):
+    from tests.app.tasks import task
+
+    def credit(): ...
+
+    credit.__qualname__ = "credit"
+    once = task(unique=Unique(scope="always"))(credit)
+    first = once.enqueue()
+    client.fork(int(first.id), replace=True)
+    storage().prune_jobs(RetentionPolicy({"cancelled": timedelta(0)}), now=clock.advance(60))
+    again = once.enqueue()
+    assert (again.id, again.status) == (first.id, "FAILED")
+
+
+@pytest.mark.django_db
 def test_kept_key_is_found_under_a_former_kind(clock):
     always = Unique(scope="always")
     first = job(kind="keys.before", unique=always)(lambda event: None).enqueue("a")
