@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 from typing import Any
 
 from django.apps import AppConfig, apps
@@ -17,6 +16,7 @@ from django.utils.translation import gettext_lazy as _
 from django_belay._compat.django import prepend_router
 from django_belay.databases import ROUTER
 from django_belay.registry import registry
+from django_belay.utils.imports import when_imported
 
 
 class BelayConfig(AppConfig):
@@ -59,10 +59,7 @@ class BelayConfig(AppConfig):
             from django_belay.contrib.celery import install
 
             install(config.celery)
-        if "celery.app.base" in sys.modules:  # The project has a Celery app.
-            from django_belay.contrib.celery import recorded_sends
-
-            recorded_sends.install()
+        when_imported("celery", _record_celery_tasks)
         take_over.on_ready(self)
 
     def install_router(self) -> None:
@@ -88,6 +85,12 @@ def _discover_jobs() -> None:
         autodiscover_modules("tasks")
     if config.autodiscover_tasks:
         discovery.import_tasks_modules()
+
+
+def _record_celery_tasks() -> None:
+    from django_belay.contrib.celery import recorded_sends
+
+    recorded_sends.install()
 
 
 def _note_request(**_: Any) -> None:

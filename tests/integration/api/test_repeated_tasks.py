@@ -1,5 +1,8 @@
 """A Celery task that a job sends is recorded like an enqueue."""
 
+import subprocess
+import sys
+
 import pytest
 from celery import Celery, chord, group
 from celery.signals import before_task_publish
@@ -92,3 +95,20 @@ def test_other_arguments_freeze_the_job_before_they_are_sent(sent):
         drain()
     assert (handle.refresh().state, len(sent)) == ("paused", 1)
     assert "a call of the task shop.mail" in last_error(handle)
+
+
+LATE_IMPORT = """
+import importlib.util, sys, django
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["django_belay"], DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3"}})
+django.setup()
+assert importlib.util.find_spec("celery") and "celery" not in sys.modules
+from celery.canvas import group
+from celery import Celery
+print(Celery.send_task.__code__.co_name, group.apply_async.__code__.co_name)
+"""
+
+
+def test_celery_may_be_imported_after_startup(tmp_path):
+    result = subprocess.run([sys.executable, "-c", LATE_IMPORT], cwd=tmp_path, capture_output=True, text=True)
+    assert result.stdout == "send_once send_once\n", result.stderr
