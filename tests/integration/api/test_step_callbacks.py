@@ -13,6 +13,7 @@ from django.urls import reverse
 
 from django_belay import client, step
 from django_belay.exceptions import ReplayDiverged
+from django_belay.problems import find_problems
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import do, done, fail_once, finish, last_error, later, reported, start
@@ -126,6 +127,22 @@ def test_cancelling_the_frozen_job_runs_its_cleanup():
     assert settle(handle) == "paused"
     handle.cancel()
     assert (settle(handle), sorted(done[2:])) == ("cancelled", ["handler", "undo"])
+
+
+@step(atomic=True)
+def apologize():
+    sign_up()
+
+
+def test_lost_callback_of_an_undo_does_not_hold_up_the_others():
+    def main(ctx):
+        ctx.on_abort(do, "refund")
+        ctx.on_abort(apologize)
+        ctx.fail("sold out")
+
+    assert (run(main), sorted(done)) == ("failed", ["callback", "job", "refund"])
+    assert [job.state for job in programs.cleanup_jobs()] == ["succeeded"]
+    assert any("on_commit() callback raised ConnectionError." in one.text for one in find_problems())
 
 
 def test_robust_callback_is_shown_as_a_warning(admin_client):

@@ -2,7 +2,8 @@
 
 The step is recorded by then, and its callbacks exist only in memory, so their attempts can't wait for another run. A
 callback's first failure writes ``$sharing:callback:<n>``, and a later success adds ``:done``. A run that finds only
-the first record diverges, until an operator accepts that.
+the first record diverges, until an operator accepts that. A cleanup job gets a warning instead, so that
+its other undos still run.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from django_belay.contract.job import Step
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.records.reserved import CALLBACK
+from django_belay.records.reserved import CALLBACK, CLEANUP
 from django_belay.records.step_history import read_value
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class Callbacks:
     ) -> None:
         self._run, self._services, self._steps = run, services, steps
         self._name, self._get_delay = name, get_delay
+        self._may_stop = not run.job.kind.startswith(CLEANUP)
 
     def call(self, callback: Callable[[], object], *, is_robust: bool) -> None:
         record = None
@@ -59,16 +61,18 @@ class Callbacks:
                 worker_log.warning(
                     message, self._name, job.id, attempt, exc_info=True, extra=job_log_fields(job)
                 )
-                if record is None and not is_robust:
-                    record = self._record_failure(f"raised {type(error).__name__}")
+                what = f"raised {type(error).__name__}"
+                if record is None and self._may_stop and not is_robust:
+                    record = self._record_failure(what)
                 if not self._back_off(error, attempt):
-                    return self._stop(record) if record else self._warn(error)
+                    return self._stop(record) if record else self._warn(what, is_robust=is_robust)
         if record:
             self._steps.record_quietly(record + _DONE, None)
         return None
 
     def skip(self) -> None:
-        self._stop(self._record_failure("was skipped because an earlier callback raised an exception"))
+        what = "was skipped because an earlier callback raised an exception"
+        return self._stop(self._record_failure(what)) if self._may_stop else self._warn(what, is_robust=False)
 
     def _back_off(self, error: Exception, attempt: int) -> bool:
         """Wait for the next attempt, and return whether to make it."""
@@ -95,9 +99,10 @@ class Callbacks:
         """Stop the job at its next call. Raising an exception here would skip the remaining callbacks."""
         self._steps.divergences.note(str(read_value(self._steps.history.steps[record])), CURE)
 
-    def _warn(self, error: Exception) -> None:
+    def _warn(self, what: str, *, is_robust: bool) -> None:
+        callback = "robust on_commit() callback" if is_robust else "on_commit() callback"
         self._steps.divergences.warn(
-            f"Step {self._name!r} committed, but its robust on_commit() callback raised {type(error).__name__}.",
+            f"Step {self._name!r} committed, but its {callback} {what}.",
             "Check whether its work is missing.",
         )
         with self._run.uninterrupted():
