@@ -103,13 +103,15 @@ CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job c
 WOKE = _step("$woke:<call>", "The order in which a sleep or a wait for child jobs ended.", _HIDDEN)
 TIMED_OUT = _step("$woke:$timeout:<task>#<n>", "The order in which a timeout expired in a task.", _HIDDEN)
 EFFECTS = _step("$effects:<id>", "The enqueues, events, values and messages between two calls.", _HIDDEN)
-SNOOZED = _step("$effects:snoozed:<id>", "A snooze, after which the job repeats those effects.", _HIDDEN)
+SNOOZED = _step("$effects:snoozed:<id>", "A snooze, after which the job repeats effects and polls.", _HIDDEN)
 RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that it had received.", _HIDDEN)
 REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
 FORCED = _step("$forced:<n>", "The failures and calls that a retry by ID passes over.", _HIDDEN)
-AGAIN = _step("$again:<n>:<record>", "A failure of a call that ran again after an accident.", _HIDDEN)
+AGAIN = _step(
+    "$again:<n>:<record>", "A failure of a call that ran again after an accident or a snooze.", _HIDDEN
+)
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
 SHARING = _step("$sharing:<stage>", "A job's forks, and what it shares or waits for.", _HIDDEN, _NOT_FORKED)

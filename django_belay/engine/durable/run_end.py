@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.matching import Calls, SimulatedCrash
+from django_belay.engine.durable.calls.snoozes import record_snooze
 from django_belay.engine.durable.failures import Failure
 from django_belay.engine.durable.suspension import Wait
 from django_belay.engine.endings.decision import Ending
@@ -66,7 +67,7 @@ def record(
             if error is None:
                 _record_return(calls, run)
             elif isinstance(error, Park | Snooze):
-                _record_suspension(calls, error, bool(parked_on) and not has_stopped_threads)
+                _record_suspension(calls, run, error, bool(parked_on) and not has_stopped_threads)
             elif isinstance(error, Exception) and not (is_stopped or run.definition.extension):
                 path_checks.check_error(calls, error, run.definition.options.give_up_on)
             ending = calls.backoffs.add_progress(ending)
@@ -90,10 +91,10 @@ def _record_return(calls: Calls, run: Run) -> None:
     calls.cleanup.end_missed_undos()
 
 
-def _record_suspension(calls: Calls, error: Park | Snooze, is_at_wait: bool) -> None:
+def _record_suspension(calls: Calls, run: Run, error: Park | Snooze, is_at_wait: bool) -> None:
     path_checks.check_transaction(calls)  # That of a middleware is still open.
     if is_at_wait and not calls.cleanup.is_requested:
         path_checks.check_park(calls)
-    if calls.effects and isinstance(error, Snooze) and (calls.is_polling or error is not calls.stop):
-        calls.effects.record_snooze()
+    if isinstance(error, Snooze) and (calls.is_polling or error is not calls.stop):
+        record_snooze(calls, run)
     calls.cleanup.mark_suspension()

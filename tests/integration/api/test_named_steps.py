@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -17,6 +18,7 @@ from tests.integration.api.programs import (
     do,
     done,
     fail_once,
+    failures,
     finish,
     freezes,
     last_error,
@@ -128,6 +130,65 @@ def test_polling_by_starting_again_calls_the_function_again(leave):
 
     handle = start(main, max_attempts=5)
     assert (finish(handle), handle.result()) == ("succeeded", "ready")
+
+
+@interrupted
+@pytest.mark.parametrize(
+    "call",
+    [lambda ctx: ctx.now(), lambda ctx: ctx.sleep("pause", 1), lambda ctx: ctx.step("mirror", divmod, 1, 0)],
+    ids=["now", "sleep", "failed step"],
+)
+def test_snooze_reopens_a_recorded_failure(call, interrupt):
+    def main(ctx):
+        do("ordered")
+        with suppress(LookupError):
+            return ctx.step("poll", check)
+        with suppress(ZeroDivisionError):
+            call(ctx)
+        if ctx.now() - ctx.job.inserted_at < timedelta(hours=1) and failures["snoozes"] < 10:
+            failures["snoozes"] += 1
+            ctx.snooze(1)
+        return "late"
+
+    handle = deploy(main).enqueue()
+    assert (finish(handle, interrupt=interrupt), handle.result()) == ("succeeded", "ready")
+    assert done == ["ordered"] + ["checked"] * 4
+
+
+@pytest.mark.parametrize(
+    "invoice",
+    [
+        lambda ctx: do("invoiced"),
+        lambda ctx: ctx.step("invoice", done.append, "invoiced"),
+        lambda ctx: ctx.spawn("invoice", later, {"what": "invoiced"}),
+    ],
+    ids=["step", "named step", "child"],
+)
+def test_snooze_keeps_a_failure_that_other_work_has_followed(invoice):
+    def main(ctx):
+        with suppress(ConnectionError):
+            return ctx.step("charge", charge, 7)
+        invoice(ctx)
+        failures["runs"] += 1
+        return ctx.snooze(1) if failures["runs"] < 3 else None
+
+    assert (finish(start(main)), done) == ("succeeded", ["invoiced"])
+
+
+@interrupted
+def test_next_try_gets_the_signal_of_the_failed_one(interrupt):
+    def pay(ctx):
+        ctx.wait_signal("go")
+        charge(7)
+
+    def main(ctx):
+        for _ in range(2):
+            with suppress(ConnectionError):
+                ctx.step("pay", lambda: pay(ctx))
+                break
+            ctx.sleep("backoff", 1)
+
+    assert (finish(deploy(main).enqueue(), interrupt=interrupt), done) == ("succeeded", ["charged"])
 
 
 @interrupted

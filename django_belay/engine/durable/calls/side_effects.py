@@ -292,9 +292,8 @@ class SideEffects:
             ids = list(dict.fromkeys([*(stored.payload if stored else ()), *self.enqueued]))[:MAX_ENQUEUED]
             storage.write_signal(scope, ENQUEUED_JOBS, ids, now=services.clock.now())
 
-    def record_snooze(self) -> None:
-        """Make later runs ignore the calls so far. This blocks."""
-        with self._run.engine():
-            self.read_records()
-            if self._results or self.has_keys:
-                self._calls.steps.record(SNOOZED + Real.uuid4().hex, None)
+    @property
+    def has_calls(self) -> bool:
+        """Whether the job has made calls since its last snooze that it must make again after the next."""
+        self.read_records()
+        return bool(self._results or self.has_keys)

@@ -1,4 +1,4 @@
-"""Read a step history without the failures that a job has left behind by resuming after an accident.
+"""Read a step history without the failures that a job has left behind by snoozing or by resuming after an accident.
 
 A record can't be deleted or overwritten. If such a call fails again, its record is therefore stored under another name.
 """
@@ -11,31 +11,40 @@ from itertools import dropwhile
 
 from django_belay.contract.job import Step
 from django_belay.records.handled_error import list_reopened
-from django_belay.records.reserved import AGAIN, FORCED
+from django_belay.records.reserved import AGAIN, FORCED, SNOOZED
 
 
 class Reopened:
-    """The effect of a history's ``FORCED`` markers on its recorded failures.
+    """The effect of a history's ``FORCED`` and ``SNOOZED`` markers on its recorded failures.
 
     Attributes:
         steps: The records that count, under the names that a run looks up.
         stored_names: The name to store in place of each name that a former failure has taken.
-        following: For each marker, the names of the records between its first failure and itself.
+        following: For each ``FORCED`` marker, the names of the records between its first failure and itself.
     """
 
     def __init__(self, steps: Iterable[Step]) -> None:
-        self.steps: list[Step] = []
         self.stored_names: dict[str, str] = {}
         self.following: dict[str, set[str]] = {}
+        self._records: dict[str, Step] = {}
+        self._count = 0
         for step in steps:
             if step.name.startswith(AGAIN):
                 step = replace(step, name=step.name.split(":", 2)[2])
             elif step.name.startswith(FORCED):
-                self._reopen(step.name, set(list_reopened(step) or ()))
-            self.steps.append(step)
+                failures = set(list_reopened(step) or ())
+                self.following[step.name] = self._list_following(failures)
+                self._reopen(failures)
+            elif step.name.startswith(SNOOZED) and (polls := list_reopened(step)):
+                self._reopen(polls)
+            self._records[step.name] = step
+        self.steps = list(self._records.values())
 
-    def _reopen(self, marker: str, failures: set[str]) -> None:
-        names = (step.name for step in self.steps)
-        self.following[marker] = set(dropwhile(lambda name: name not in failures, names)) - failures
-        self.steps = [step for step in self.steps if step.name not in failures]
-        self.stored_names |= {name: f"{AGAIN}{len(self.following)}:{name}" for name in failures}
+    def _list_following(self, failures: set[str]) -> set[str]:
+        return set(dropwhile(lambda name: name not in failures, self._records)) - failures
+
+    def _reopen(self, failures: Iterable[str]) -> None:
+        self._count += 1
+        for name in failures:
+            self._records.pop(name, None)
+            self.stored_names[name] = f"{AGAIN}{self._count}:{name}"

@@ -20,8 +20,8 @@ from django_belay.engine.durable.suspension import Wait, as_timeout
 from django_belay.engine.durable.waits.branch_starts import get_start
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.parsing.durations import Duration
-from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
-from django_belay.records.step_history import await_step, await_until_step, clear_step
+from django_belay.records.reserved import AWAIT, CLEAR, FAILED, FORCED_TIMEOUT, WOKE
+from django_belay.records.step_history import await_step, await_until_step, clear_step, without_try
 from django_belay.records.wait_record import parse_utc_timestamp, wait_record
 
 
@@ -53,6 +53,7 @@ class SignalWait(Wait[JSON]):
             _check_signal(name, scope)
         duration, job = as_timeout(timeout), self._get_recipient(job_run)
         self._job_run, self._steps = job_run, job_run.steps
+        self._parents = job_run.calls.sequence.parents
         self._occurrence = job_run.calls.numbering.number(partial(await_step, name))
         self.name = await_step(name, self._occurrence)
         self._start = await_until_step(name, self._occurrence)
@@ -128,12 +129,19 @@ class SignalWait(Wait[JSON]):
 
     def _iter_outcomes(self) -> Iterator[WaitOutcome]:
         """Yield the outcomes of the waits for this signal since it was last cleared, latest first."""
+        retried = self._list_retried() if self._parents else ()
         for name, step in reversed(list(self._steps.history.steps.items())):
             stem, _, number = name.rpartition(":")
             if stem == f"{CLEAR}{self.signal.name}" and _decode(step) is True:
                 break
-            if stem == f"{AWAIT}{self.signal.name}" and number != "until":
+            if stem == f"{AWAIT}{self.signal.name}" and number != "until" and name not in retried:
                 yield _read_outcome(step)
+
+    def _list_retried(self) -> set[str]:
+        """Return the records in the failed tries of the steps around this wait, which repeats one of them."""
+        history, steps = self._steps.history, set(map(without_try, self._parents))
+        failed = (name.removeprefix(FAILED) for name in list(history.steps) if name.startswith(FAILED))
+        return {name for call in failed if without_try(call) in steps for name in history.nested_in(call)}
 
     def check_refused(self) -> None:
         if self._is_refused:
