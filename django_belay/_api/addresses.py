@@ -49,7 +49,7 @@ def qualify_address(address: int | str) -> int | str:
         return address
     meta = collect_meta(conf.meta_sources())
     identity = get_identity(meta, config)
-    return qualify_versions(address, identity, list_earlier_identities(meta, config, identity))
+    return qualify_versions(address, identity, list_earlier_identities(meta, config, identity), config)
 
 
 def choose_address(address: int | str) -> int | str:
@@ -63,7 +63,8 @@ def choose_address(address: int | str) -> int | str:
 def find_job(address: int | str) -> Job | None:
     """Return the job that has any version of a qualified address. Prefer an unfinished one, and then the newest."""
     storage, jobs = storage_for_client().storage, []
-    for version in list_versions(address) if isinstance(address, str) else [address]:
+    versions: Sequence[int | str] = list_versions(address) if isinstance(address, str) else [address]
+    for version in versions[1:] if versions[0] in versions[1:] else versions:  # See Holders.choose().
         job = continuations.find_job(storage, str(version) if isinstance(version, str) else version)
         if job is not None and not (
             isinstance(version, CommonKey) and names_another(job.meta, version.identity)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from django_belay.contract.job import JSON, NewJob
-from django_belay.engine.enqueueing.identity import Identity, names_another
+from django_belay.engine.enqueueing.identity import Identity, is_nobody, names_another
 from django_belay.records.debounce import is_debounced
 from django_belay.records.reserved import SERIAL_KEY, UNIDENTIFIED_KEY
 
@@ -92,13 +92,22 @@ class Holders:
                 self._metas.setdefault(key, []).append(meta)
 
     def choose(self, key: Any) -> Any:
-        """Return the key to use: a former one if it is held by a job that doesn't name another identity."""
+        """Return the key to use: a former one if it is held by a job that doesn't name another identity.
+
+        A call without an identity has the key that all calls once had. Its former keys start with a spare one, for
+        when a tenant's job holds that key, and then repeat the key itself.
+        """
         if not isinstance(key, MovedKey):
             return key
         held = {old: self._is_own(old) for old in key.former}
         # A call that is merged into another identity's waiting job would replace that job's input.
         taken = {key.former[old] for old, is_own in held.items() if is_own is False and is_debounced(old)}
-        return str(next((new for old, new in key.former.items() if held[old] and new not in taken), key))
+        needs_spare = any(
+            is_own is False and isinstance(old, CommonKey) and is_nobody(old.identity)
+            for old, is_own in held.items()
+        )
+        default = next(iter(key.former.values())) if needs_spare else key
+        return str(next((new for old, new in key.former.items() if held[old] and new not in taken), default))
 
     def _is_own(self, old: str) -> bool | None:
         """Return whether any holder of a former key can be the caller's, or ``None`` if it has no holder."""

@@ -63,6 +63,15 @@ def list_earlier_identities(
     return [part for part in parts if part != identity]
 
 
+def describe_nobody(settings: BaseSettings) -> Identity:
+    """Return what stands in for an empty identity while a tenant's earlier job holds the call's key."""
+    return [[name, None] for name in sorted(settings.identity_meta or ())]
+
+
+def is_nobody(identity: Identity) -> bool:
+    return all(value is None for _, value in identity)
+
+
 def list_names(settings: BaseSettings) -> list[str]:
     """Return the keys of ``meta`` that can be part of an identity."""
     return [SCHEMA_KEY, *(settings.identity_meta or ())]

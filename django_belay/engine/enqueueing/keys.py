@@ -18,7 +18,13 @@ from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.enqueueing.former_keys import as_common, list_versions, with_former
-from django_belay.engine.enqueueing.identity import Identity, get_identity, list_earlier_identities, qualify
+from django_belay.engine.enqueueing.identity import (
+    Identity,
+    describe_nobody,
+    get_identity,
+    list_earlier_identities,
+    qualify,
+)
 from django_belay.engine.enqueueing.placeholders import find_placeholders, has_placeholder, list_parameters
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
@@ -38,12 +44,16 @@ class PartitionedInput(dict[str, Any]):
     passed: dict[str, Any]
 
 
-def qualify_versions(key: str, identity: Identity, earlier: Sequence[Identity]) -> str:
+def qualify_versions(
+    key: str, identity: Identity, earlier: Sequence[Identity], settings: BaseSettings
+) -> str:
     """Return the stored form of a key that the project chose, with its former keys under each identity."""
     versions = list_versions(key)
     current, *former = (qualify(one, identity) for one in versions)
     common = (qualify(one, part) for part in earlier for one in versions)
     former += [as_common(old, identity) for old in common if old != current]
+    if not identity and (nobody := describe_nobody(settings)):
+        former = [qualify(current, nobody), as_common(current, nobody), *former]
     return with_former(current, {old: old for old in former})
 
 
@@ -93,7 +103,7 @@ class CallKeys:
                 f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
                 path=name,
             )
-        return key and qualify_versions(key, identity, earlier)
+        return key and qualify_versions(key, identity, earlier, self._settings)
 
     def _get_identities(self, option: KeyOption | None) -> tuple[Identity, list[Identity]]:
         """Return the identity of an option's keys, and the earlier ones."""
@@ -119,6 +129,9 @@ class CallKeys:
         secrets = [[secret] for secret in self._secrets] if self._is_secret(input) else [[]]
         identity, earlier = self._get_identities(option)
         former = []
+        if not identity and (nobody := describe_nobody(self._settings)):
+            spare = self._derive(kinds[0], input, self._secrets, nobody)
+            former += [(kinds[0], spare), (kinds[0], as_common(key, nobody))]
         for part, kind, one in [*product([identity, *earlier], kinds, secrets)][1:]:
             old = self._derive(kind, input, one, part)
             former.append((kind, old if part is identity else as_common(old, identity)))

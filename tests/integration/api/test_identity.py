@@ -124,6 +124,29 @@ def test_job_without_a_tenant_holds_its_key_only_if_it_is_older_than_the_setting
         assert (get_key(NORTH, function) == earlier) == is_held
 
 
+@every_key
+@pytest.mark.parametrize(("stored", "is_held"), [(NORTH, False), ({"tenant": None}, True), ({}, True)])
+def test_tenants_earlier_job_does_not_hold_the_key_of_a_call_without_one(options, stored, is_held):
+    function = define(**options)
+    with with_meta(IDENTITY_META=[]):
+        earlier = get_key(stored, function)
+    with with_meta(IDENTITY_META=["tenant"]):
+        key = get_key({"tenant": None}, function)
+        assert (key == earlier, get_key({}, function)) == (is_held, key)
+
+
+def test_call_without_a_tenant_keeps_its_own_job_when_the_tenants_ends():
+    function = define(unique="key")
+    with with_meta(IDENTITY_META=[]):
+        earlier = call(NORTH, function.enqueue)
+    with with_meta(IDENTITY_META=["tenant"]):
+        assert client.find("key") is None
+        own = function.enqueue()
+        assert client.find("key").id == own.id != earlier.id
+        earlier.cancel()
+        assert function.enqueue().id == own.id
+
+
 def test_tenant_waits_in_the_earlier_line_behind_any_of_its_jobs():
     function = define(serial="key")
     with with_meta(IDENTITY_META=[]):
