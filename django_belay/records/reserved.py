@@ -222,7 +222,9 @@ ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease
 SWEEP_SCOPE = _scope("$sweep", "Where the next sweep resumes, on PostgreSQL.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
 KEPT_KEY_SCOPE = _scope(
-    "$kept_key", "The digest of an `always` key whose job succeeded and was pruned.", kept=Lifetime.ALWAYS
+    "$kept_key",
+    "The digest of an `always` key whose pruned job had succeeded or been forked.",
+    kept=Lifetime.ALWAYS,
 )
 MERGED_SCOPE = _scope("$merged", "The job that the ID of a duplicate from the journal's outbox leads to.")
 REJECTED_SCOPE = _scope("$rejected", "A write from the outbox that the journal could not apply.")
