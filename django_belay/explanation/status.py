@@ -121,7 +121,7 @@ class StatusSummary:
 
     def _awaiting(self) -> Iterator[str]:
         job, until = self.job, to_utc(self.job.ready_at)
-        if job.await_name == STOPPED:
+        if self._is_waiting_fork:
             yield self._describe_original()
             return
         if job.await_name == CHILDREN_SIGNAL:
@@ -164,6 +164,11 @@ class StatusSummary:
             yield self.style.format(text, name=name, when=self._when(until))
         if job.await_scope and job.await_scope != job_scope(job.pk):
             yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(job.await_scope))
+
+    @property
+    def _is_waiting_fork(self) -> bool:
+        """A cleanup job waits for the same signal, from the one that runs the cancelled job's handlers."""
+        return self.job.await_name == STOPPED and not self.job.kind.startswith(CLEANUP)
 
     def _describe_original(self) -> str:
         other = self.facts.awaited_job
@@ -231,7 +236,7 @@ class StatusSummary:
                 yield _("Frozen because its code doesn't match its step history.")
             return
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
-        if self.job.await_name == STOPPED:
+        if self._is_waiting_fork:
             yield self._describe_original()
         elif self.job.await_name:
             text = _("Once unfrozen, it will wait for {things}.")

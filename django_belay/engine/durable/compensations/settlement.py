@@ -12,12 +12,13 @@ from inspect import Parameter
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, Step
-from django_belay.contract.names import is_reserved
+from django_belay.contract.names import is_reserved, job_scope
+from django_belay.contract.state import is_terminal
 from django_belay.engine.caller import known_steps
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.compensations.resolution import Call, Mismatch, resolve
 from django_belay.engine.services import Services
-from django_belay.exceptions import Snooze
+from django_belay.exceptions import Park, Snooze
 from django_belay.records.cleanup import COMPENSATING, NEEDED, find_current_keys
 from django_belay.records.compensations import (
     WITHDRAWN,
@@ -26,13 +27,15 @@ from django_belay.records.compensations import (
     get_withdrawal,
     list_compensations,
 )
-from django_belay.records.reserved import FAILED
+from django_belay.records.reserved import FAILED, STOPPED
 from django_belay.records.step_history import CallName, Header, read_header, read_value
 from django_belay.storage.base import NewStep
 
 #: The key in a withdrawal's value that names the call which has done the work.
 _SETTLED_BY = "settled_by"
 _POLL = timedelta(seconds=1)
+#: How often to look whether waiting handlers have failed or been cancelled, which sends no signal.
+_PARKED_POLL = timedelta(seconds=30)
 
 
 def settle(services: Services, job: Job, now: datetime) -> None:
@@ -52,12 +55,15 @@ def settle(services: Services, job: Job, now: datetime) -> None:
 
 
 def _read_handler_steps(services: Services, job: Job, steps: Sequence[Step], now: datetime) -> Sequence[Step]:
-    """Return the records of the cleanup job that runs a cancelled job's handlers, once that is not about to add any."""
+    """Return the records of the cleanup job that runs a cancelled job's handlers, once that has ended."""
     handlers = services.storage.find_by_unique_key(find_current_keys(job.id, job.errors, steps)[0])
     if handlers is None:
         return ()
     if handlers.state in ("ready", "running"):
         raise Snooze(max(now + _POLL, handlers.ready_at or now))
+    scope = job_scope(handlers.id)
+    if not (is_terminal(handlers.state) or services.storage.find_signal([scope], STOPPED)):
+        raise Park(scope=scope, name=STOPPED, read_scopes=(scope,), deadline=now + _PARKED_POLL)
     return services.storage.get_steps(handlers.id)
 
 
