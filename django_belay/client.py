@@ -214,8 +214,8 @@ def retry(
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
     If its exception handler has failed or frozen the job, the failed call runs again and the handler's calls are passed
-    over. Check first that they undid nothing. The job is left unchanged if the handler started a child job or withdrew an
-    undo, or if another job now has its unique key.
+    over. Check first that they undid nothing. The job is left unchanged if the handler started a child job, if it called
+    or withdrew an undo, or if another job now has its unique key.
 
     Args:
         job_id: The job's ID.

@@ -27,7 +27,7 @@ from django_belay.contract.names import is_reserved
 from django_belay.records.call_keys import iter_superseded
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.records.reserved import ABORT, SPAWN, UNDO
-from django_belay.records.step_history import find_marked_step, read_value
+from django_belay.records.step_history import CallName, find_marked_step, read_value
 
 #: The step that precedes a job's first declaration.
 DECLARED: Final = ABORT + "declared"
@@ -194,6 +194,12 @@ def list_work_to_undo(steps: Collection[Step]) -> list[Step]:
 
 def has_work_to_undo(steps: Collection[Step]) -> bool:
     return bool(list_work_to_undo(steps))
+
+
+def calls_undo(calls: Iterable[str], earlier: Collection[Step]) -> bool:
+    """Return whether one of these calls is the ``undo`` of work in the ``earlier`` records, with any arguments."""
+    undos = {read_value(step)["step"] for step in list_work_to_undo(earlier) if find_undone_step(step.name)}
+    return any(CallName.parse(call).step in undos for call in calls if not is_reserved(call))
 
 
 def get_recorded(steps: Iterable[Step]) -> dict[str, Step]:

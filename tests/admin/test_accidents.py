@@ -95,7 +95,7 @@ def test_advice_after_a_refund_by_hand_leads_to_the_step_and_warns_of_a_second_r
         try:
             ship()
         except ConnectionError:
-            accidents.refund()
+            programs.do("refund")  # Not the undo itself, after which a retry would be refused.
             raise
 
     handle = run(refunds_by_hand)

@@ -24,7 +24,7 @@ from django_belay.engine.endings.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, Fail
 from django_belay.records.cleanup import HELD, UNDONE
-from django_belay.records.compensations import DECLARED, WITHDRAWN, has_work_to_undo
+from django_belay.records.compensations import DECLARED, WITHDRAWN, calls_undo, has_work_to_undo
 from django_belay.records.fork import get_point
 from django_belay.records.handled_error import FREEZES, RETRY_HINT, HandledError
 from django_belay.records.reserved import CALLED, CHILD_FAILURES, FAILED, HANDLER, SPAWN
@@ -115,7 +115,8 @@ class Failure:
         has_withdrawn = any(name.startswith(WITHDRAWN) for name in (*later, *(before if entrances else ())))
         has_child = any(name.startswith((SPAWN, CALLED)) for name in (*calls, *own))
         handled = HandledError(calls=calls[:_MAX_CALLS], is_decision=self._is_decision())
-        if has_withdrawn or has_child:
+        earlier = [self._calls.history.steps[name] for name in names[: len(names) - len(later)]]
+        if has_withdrawn or has_child or calls_undo((*calls, *later), earlier):
             handled = replace(handled, can_force=False, fork_point=self._find_fork_point(failures, calls))
         nearby = {*before, *later} if failures else set()
         reopened = [

@@ -7,7 +7,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from django_belay import step
+from django_belay import client, step
 from django_belay.engine.durable.compensations import settlement
 from django_belay.exceptions import Cancel, Unavailable
 from django_belay.testing import drain
@@ -110,21 +110,51 @@ def test_handler_that_raises_a_decision_again(encrypted, settings):
     assert (finish(start(main, give_up_on=LookupError, encrypted=encrypted)), done) == ("failed", [A])
 
 
-@pytest.mark.parametrize("delay", [0, 60])
-def test_handler_of_a_job_that_is_cancelled_while_it_waits(delay):
+WAITS = {
+    "nothing": lambda ctx: None,
+    "sleep": lambda ctx: ctx.sleep("grace", 60),
+    "child": lambda ctx: ctx.call(programs.later, "told"),
+    "signal": lambda ctx: ctx.wait_signal("approved"),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_handler_of_a_job_that_is_cancelled_while_it_waits(wait):
     def main(ctx):
         reserve("a")
         reserve("b")
         try:
             ctx.wait_signal("paid")
         except Cancel:
-            ctx.sleep("grace", delay)
+            WAITS[wait](ctx)
             release("a")
             raise
 
+    handle = start(main)
+    handle.cancel()
+    drain()
+    if wait == "signal":
+        assert not done
+        handle.signal("approved")
+    drain(with_scheduled=wait == "sleep")
+    assert [one for one in done if one != "told"] == [A, B]
+
+
+def test_undos_run_once_the_waiting_handlers_are_cancelled(clock):
+    def main(ctx):
+        reserve("a")
+        try:
+            ctx.wait_signal("paid")
+        finally:
+            ctx.wait_signal("approved")
+
     start(main).cancel()
-    drain(with_scheduled=True)
-    assert done == [A, B]
+    drain()
+    assert not done
+    client.cancel(min(job.id for job in programs.cleanup_jobs()))
+    clock.advance(30)
+    drain()
+    assert done == [A]
 
 
 def test_interrupted_cleanup_does_not_count_a_call_twice(monkeypatch):
@@ -139,3 +169,31 @@ def test_interrupted_cleanup_does_not_count_a_call_twice(monkeypatch):
     monkeypatch.setattr(settlement, "_match", match)
     handle = deploy(lambda ctx: [reserve("a"), reserve("a"), release("a"), ctx.fail("sold out")]).enqueue()
     assert (finish(handle, raise_failures=False), done) == ("failed", [A, A])
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize(
+    ("handler", "is_refused"),
+    [
+        (lambda: release("a"), True),
+        (lambda: release("a", count=2), True),
+        (lambda: step(name="give_back")(lambda: release("a"))(), True),
+        (lambda: void(Decimal(5)), False),
+        (lambda: void(invoice(5)), False),
+    ],
+    ids=["equal", "other arguments", "nested", "other step", "its own work"],
+)
+def test_failed_call_cannot_run_again_after_its_handler_has_called_an_undo(handler, is_refused, is_recorded):
+    def main():
+        reserve("a")
+        try:
+            programs.do_in_retry("packed") if is_recorded else fail_once()
+        except ConnectionError:
+            handler()
+            raise
+        programs.do("shipped")
+
+    handle = start(main)
+    assert (handle.refresh().state, bool(handle.retry())) == ("paused", not is_refused)
+    drain()
+    assert ("shipped" in done) != is_refused
