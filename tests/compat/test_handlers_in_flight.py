@@ -35,12 +35,19 @@ JOBS = """
     def errand(order: str):
         do(order, "refund")
 
+    @job
+    def courier(order: str):
+        ship(order)
+
     def handle(ctx, order, shape):
         try:
             look_up() if "plain" in shape else None
-            ctx.step("ship", ship.__wrapped__, order) if "named" in shape else ship(order)
+            if "spawn" in shape:
+                ctx.spawn("ship", courier, [{"order": order}])
+            else:
+                ctx.step("ship", ship.__wrapped__, order) if "named" in shape else ship(order)
         except ConnectionError:
-            ctx.call(errand, order) if "review" in shape else do(order, "note")
+            ctx.call(errand, order) if "review" in shape or "errand" in shape else do(order, "note")
             if "waits" in shape:
                 ctx.wait_signal("go", scope="all")
             if "retries" in shape:
@@ -69,7 +76,16 @@ ORDERS = {
     "retries and falls back": ("ready", ["note", "by post ship"]),
     "review": ("paused", ["refund"]),
     "review plain": ("paused", ["refund"]),
+    "review named": ("paused", ["refund"]),
+    "waits and falls back, plain": ("awaiting", ["note"]),
+    "waits and falls back, plain named": ("awaiting", ["note"]),
+    "waits and falls back, plain spawn": ("awaiting", ["note"]),
+    "waits and falls back, plain errand": ("awaiting", ["refund"]),
+    "waits and falls back, named": ("awaiting", ["note"]),
+    "waits and falls back, named, accepted": ("awaiting", ["note", "ship"]),
 }
+#: These stay frozen, because they don't return to their handlers.
+STOPPED = [name for name in ORDERS if "review" in name or ("," in name and "accepted" not in name)]
 
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
@@ -94,19 +110,24 @@ Path('ids').write_text(json.dumps([order.enqueue(name).id for name in {list(ORDE
         from django_belay.testing import drain
 
         def work():
-            for _ in range(3):
+            for _ in {ids}:  # A job that freezes ends the drain.
                 with suppress(BelayError):
-                    drain(with_scheduled=True)
+                    return drain(with_scheduled=True)
 
         assert not any(bulk.unfreeze(bulk.where(states=["paused"])))
         client.signal("all", "go")
         work()
+        [client.unfreeze(pk) for pk in {ids}]
+        work()
+        shipped = [line for line in Path("notes").read_text().splitlines() if line.endswith("ship")]
+        assert shipped == ["retries and falls back by post ship"], shipped
         for _ in range(2):
+            client.accept_divergence({ids}[-1])
             [client.retry(pk) for pk in {ids}]
             work()
             [client.unfreeze(pk) for pk in {ids}]
             work()
     """)
-    assert get_states() == {name: "paused" if "review" in name else "succeeded" for name in ORDERS}
+    assert get_states() == {name: "paused" if name in STOPPED else "succeeded" for name in ORDERS}
     expected = [f"{name} {what}" for name, (_, calls) in ORDERS.items() for what in ("pay", *calls)]
     assert sorted(project.notes()) == sorted(expected)

@@ -889,6 +889,13 @@ PROTECTIONS: Final = (
         "tests/behaviour/engine/test_step_types.py::test_value_keeps_its_standard_types",
     ),
     Protection(
+        "a step's set has the same order in every process",
+        "records/value_types.py",
+        "return _RESTORED[tag](items)",
+        "return _COLLECTIONS[tag](items)",
+        "tests/behaviour/engine/test_step_types.py::test_set_has_the_same_order_in_every_process[postgres-set]",
+    ),
+    Protection(
         "a replay repeats a step's changes to a list",
         "engine/durable/step_calls/argument_watch.py",
         "return Patcher(self.objects).apply(patches)",

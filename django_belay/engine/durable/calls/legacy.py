@@ -1,7 +1,7 @@
 """The matching of calls that only the stored step histories of earlier releases need.
 
 The first release did not link a step to the waits inside it. Version 1 of the rules identified an enqueue by its whole
-row, and a ``ctx.now()`` call by its callers' bytecode.
+row, and a ``ctx.now()`` call by its callers' bytecode. Releases up to 1.5 didn't record which calls a handler made.
 """
 
 from __future__ import annotations
@@ -15,13 +15,26 @@ from django_belay.contract.job import JSON, Job, NewJob, Step
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import earlier
+from django_belay.engine.durable.calls.handlers import Entrance
+from django_belay.engine.durable.history.earlier_calls import Kind
 from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.options import MetaSource
 from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.records import run_rules, unfreezing
 from django_belay.records.arguments import without_details
-from django_belay.records.legacy import has_needed_review
-from django_belay.records.reserved import AWAIT, LOCALE_KEY, RETRIES_KEY, SCHEMA_KEY, SPAWN, UNIDENTIFIED_KEY
-from django_belay.records.step_history import read_value, without_until
+from django_belay.records.handled_error import HandledError, find_due_freeze
+from django_belay.records.reserved import (
+    AWAIT,
+    FORCED,
+    HANDLER,
+    LOCALE_KEY,
+    RETRIES_KEY,
+    SCHEMA_KEY,
+    SPAWN,
+    UNIDENTIFIED_KEY,
+)
+from django_belay.records.step_history import Header, read_value, without_until
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -74,11 +87,40 @@ def find_origin(recorded: JSON, stack: Sequence[FrameSnapshot]) -> Origin:
     return "this call"
 
 
-def find_call_under_review(calls: Calls, job: Job, sequence: CallSequence) -> str | None:
-    """Return a call that the run has yet to reach, if 1.5 stopped the job without a record of its handler."""
-    if sequence.parents or not has_needed_review(job) or not earlier.is_alone(calls):
+def find_old_call(calls: Calls, sequence: CallSequence, step: str) -> str | None:
+    """Return a call that 1.5 or earlier recorded, and that the run has yet to reach. A handler may have made it.
+
+    Args:
+        step: The ``ctx.step()`` that is about to run, whose own calls don't count.
+    """
+    history, index = calls.history, calls.steps.earlier_calls
+    if not (history.is_older_than(3) and earlier.is_alone(calls)):
         return None
-    return calls.steps.earlier_calls.find_unreached()
+    later = index.find_unreached(sequence.parents[-1] if sequence.parents else None, ignored=(f"{step}/",))
+    ahead = index.ahead(Kind.STEP, Kind.CHILD, Kind.MESSAGE) if later else ()
+    header = next((history.headers[call.record] for call in ahead if call.name == later), None)
+    return later if header is None or header.version < 3 else None
+
+
+def record_handler(steps: Steps, job: Job) -> bool:
+    """Write the ``HANDLER`` record of a job that has just been unfrozen, and return whether it lacked one.
+
+    1.5 froze such a job with its ``FORCED`` marker already written, so any unfreeze would run the failed call.
+    """
+    current = unfreezing.name_record(job)  # The unfreeze of a descendant may have written it.
+    records = [step for name, step in steps.history.steps.items() if name != current]
+    marker = find_due_freeze(job.id, records)
+    if marker is None or not marker.name.startswith(FORCED):
+        return False
+    later = takewhile(lambda step: step is not marker, reversed(records))
+    has_continued = any(run_rules.is_call(step.name) for step in later)
+    calls = HandledError.read(marker, ()).calls
+    if has_continued or not calls or HANDLER + calls[0] in steps.history.steps:
+        return False
+    # Where the handler was isn't known, so no new call may precede it.
+    entrance = Entrance(calls[0], path="", steps=0, is_first=True, is_direct=True, running=[])
+    steps.record(HANDLER + calls[0], Header().wrap(entrance._asdict()))
+    return True
 
 
 def warn_if_skipped(history: History, job: Job, call: str) -> None:

@@ -22,7 +22,7 @@ from django_belay.engine.durable.calls.matching import Calls, Refused
 from django_belay.engine.durable.history.earlier_calls import EarlierCall, Kind, get_head, is_ahead
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.engine.run import Run
-from django_belay.exceptions import ConfigurationError, StepMismatch
+from django_belay.exceptions import ConfigurationError, ReplayDiverged, StepMismatch
 from django_belay.records.final_work import advise_fork
 from django_belay.records.reserved import CLEANUP, STARTED
 from django_belay.records.step_history import CallName, join_path, read_header
@@ -58,23 +58,25 @@ class Refusals:
         if unanswered:
             self.refuse_for(unanswered, f"made {description}", sequence.parents)
 
-    def check_guards(
-        self, action: str, sequence: CallSequence, runner: object, *, is_named: bool = False
-    ) -> None:
-        """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it."""
+    def check_guards(self, action: str, sequence: CallSequence, runner: object, *, step: str = "") -> None:
+        """Refuse a new call if the run has read neither a guard's marker nor a call that was recorded after it.
+
+        Args:
+            step: The call's name, if it is a ``ctx.step()``.
+        """
         self._calls.check_handler(self._calls.handlers.find_missed(sequence))
         if self._is_exempt():
             return
-        if not is_named and (later := legacy.find_call_under_review(self._calls, self._run.job, sequence)):
-            self._refuse(
-                f"{action} without reaching {later!r}, which an earlier run made after an error.",
-                "Check what that call did. To continue, use next_call_was() to let this job make it first.",
+        if later := legacy.find_old_call(self._calls, sequence, step):
+            self._diverge(
+                f"It made a new call without reaching {later!r}, which an earlier run reached.",
+                "An exception handler may have made that call. If it has undone the job's work, cancel the job.",
                 sequence.parents,
             )
         for guard in self._earlier.ahead(Kind.GUARD):
             if guard.order < self._history.forced_at:  # The job need not return to the guards in its handler.
                 continue
-            call = None if is_named else self._find_guarded(guard, sequence, runner)
+            call = None if step else self._find_guarded(guard, sequence, runner)
             call = call or self._find_settled(guard, sequence, runner)
             if call:
                 self._refuse(
@@ -163,6 +165,14 @@ class Refusals:
         headers = filter(None, map(read_header, list(self._history.steps.values())))
         others = (one.call for one in headers if one.position == position and one.arguments is not None)
         return next((call for call in others if call != unanswered), None)
+
+    def _diverge(self, problem: str, cure: str, steps: tuple[str, ...]) -> None:
+        """Stop the run with a divergence that the job's code can't catch, unless an operator has accepted it."""
+        try:
+            self._calls.diverge(problem, cure)
+        except ReplayDiverged:
+            self._calls.refused.update(["", *steps])
+            raise Refused(problem) from None
 
     def _refuse(self, problem: str, advice: str, steps: tuple[str, ...]) -> NoReturn:
         self.stop(StepMismatch(f"Job {self._run.job.id} {problem} {advice}"), f"It {problem}", steps)

@@ -11,11 +11,12 @@ from django_belay.contract.actions import Retry
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import Job
 from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.calls.legacy import record_handler
 from django_belay.engine.durable.children.child_jobs import read_ids
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.endings.accidents import has_ended_by_decision
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import JobNotFound
+from django_belay.exceptions import JobNotFound, Snooze
 from django_belay.records import legacy, unfreezing
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.reserved import CHILD_FAILURES, CHILDREN_RETRIED
@@ -29,6 +30,8 @@ def note_unfreeze(job_run: DurableRun) -> None:
     job, steps = job_run.run.job, job_run.steps
     freezes = job_run.run.definition.options.freeze_on_error
     is_unfrozen = unfreezing.has_accident(job) or (freezes and unfreezing.has_mismatch(job))
+    if is_unfrozen and not steps.is_read_only and record_handler(steps, job):
+        raise Snooze(job_run.services.clock.now())  # Only a new run loads that record.
     if is_unfrozen or (unfreezing.get_handler_step(job.errors) and not steps.is_read_only):
         record = unfreezing.name_record(job)
         if not steps.find(record):

@@ -231,9 +231,7 @@ class NamedCall:
         with calls.durable(), self._job_run.run.engine():
             history = steps.history
             if self._is_new and not steps.has_run_before(name) and history.loaded and is_caller(caller):
-                self._job_run.refusals.check_guards(
-                    f"called step {name!r}", caller, caller.owner, is_named=True
-                )
+                self._job_run.refusals.check_guards(f"called step {name!r}", caller, caller.owner, step=name)
             calls.numbering.link(name)
             if self._failure or (self._number > 1 and not self._is_new):
                 history.used.update(history.nested_in(self._sequence.path))
