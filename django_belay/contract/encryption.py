@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 Key = bytes | Callable[[], bytes]
 
 ENCRYPTED_MARKER: Final = "$enc"
+UNKNOWN_KEY: Final = (
+    "cannot be decrypted with any key in ENCRYPTION_KEYS. Either the data was altered, or the key "
+    "that encrypted it must be added to the setting."
+)
 DIGEST_PREFIX: Final = "$hmac:"
 _AAD: Final = b"belay.input.v1"
 _KEY_BYTES: Final = 32
@@ -70,11 +74,7 @@ def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
 
         with suppress(InvalidTag):
             return cipher.decrypt(iv, ciphertext + tag, _AAD)
-    raise InvalidInput(
-        "cannot be decrypted with any key in ENCRYPTION_KEYS. Either the data was altered, or the key "
-        "that encrypted it must be added to the setting.",
-        path="input",
-    )
+    raise InvalidInput(UNKNOWN_KEY, path="input")
 
 
 def decrypt_if_needed(input: Any, keys: Sequence[Key]) -> Any:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from django_belay.contract.encryption import ENCRYPTED_MARKER, Key, decrypt_if_needed, encrypt
+from django_belay.contract.encryption import ENCRYPTED_MARKER, UNKNOWN_KEY, Key, decrypt_if_needed, encrypt
 from django_belay.contract.error_entry import job_error, list_entries, storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dumps
@@ -33,8 +33,10 @@ def encrypt_entry(entry: Mapping[str, JSON], keys: Sequence[Key]) -> dict[str, J
         return dict(entry)
     texts = storable_entry({name: entry[name] for name in _TEXTS if name in entry})
     others = {name: value for name, value in entry.items() if name not in _TEXTS}
+    # Whoever has the input's key may be unable to read what this worker encrypts.
+    shown = f"The input {UNKNOWN_KEY}" if str(entry.get("error")).endswith(UNKNOWN_KEY) else PLACEHOLDER
     try:
-        return {**others, "error": PLACEHOLDER, **encrypt(dumps(texts), keys)}
+        return {**others, "error": shown, **encrypt(dumps(texts), keys)}
     except BelayError as error:
         return {**others, "error": f"{error} The error's own message is not stored."}
 

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JournalLocked, StorageError
 from django_belay.records.retention import RetentionPolicy
-from django_belay.storage.base import Ack, ClaimRound, Demand, JobFilter
+from django_belay.storage.base import ClaimRound, Demand, JobFilter
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.definition import define_job
@@ -245,13 +245,11 @@ def test_owner_is_replaced_when_its_writer_dies(owners: Owners) -> None:
 def test_new_owner_prunes_expired_jobs_on_startup(tmp_path: Path) -> None:
     """Otherwise, a pruned job would hold its unique key again and make new jobs look like duplicates."""
     journal_dir = JournalDirectory(tmp_path / "belay")
-    options = replace(OPTIONS, retention=RetentionPolicy({"succeeded": timedelta(days=1)}))
+    options = replace(OPTIONS, retention=RetentionPolicy({"cancelled": timedelta(days=1)}))
     job = NewJob(kind="k", unique_key="one", unique_mode="always")
     with Owner.open(journal_dir, options, now=NOW) as owner:
         [old] = owner.storage.insert_jobs([job], now=NOW)
-        round_ = ClaimRound(leased_by="n:1:1", lease_until=NOW)
-        claimed = owner.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=NOW)
-        owner.storage.ack(Ack(lease=Lease.from_job(claimed.jobs[0]), outcome=Succeeded()), now=NOW)
+        owner.storage.control(Cancel(), [old.job_id], now=NOW)
     later = NOW + timedelta(days=2)
     with Owner.open(journal_dir, options, now=later) as owner:
         assert owner.storage.list_jobs(JobFilter(), limit=9) == []

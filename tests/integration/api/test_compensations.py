@@ -7,7 +7,7 @@ from decimal import Decimal
 import pytest
 from django.contrib.auth.models import Group
 
-from django_belay import Budget, Cost, client, current_context, step
+from django_belay import Budget, Cost, bulk, client, current_context, step
 from django_belay.db import storage_for_client
 from django_belay.exceptions import Cancel, InvalidInput, LeaseLost, ReplayDiverged, Timeout
 from django_belay.testing import drain, override_belay
@@ -247,19 +247,22 @@ def test_refunded_order_is_not_shipped(source, ending):
 
     handle = start(main)
     assert (finish(handle), done) == ("failed", ["charge", "refund"])
-    retried = handle.retry()
-    if ending == "raise another" and source is not fail_once:  # The step's failure stands.
-        assert (finish(handle), done) == ("failed", ["charge", "refund"])
-    else:
-        assert "fork" in retried.reason.lower()
+    [retried] = bulk.retry(bulk.where(kind=handle.job.kind))
+    # A recorded failure stands, so that retry is harmless.
+    assert retried.done == (ending == "raise another" and source is not fail_once)
+    assert (finish(handle), done) == ("failed", ["charge", "refund"])
     assert (finish(handle.fork("do#1")), done[2:]) == ("succeeded", ["charge", "ship"])
 
 
 def test_failed_step_of_a_fallback_is_retried():
+    @step(give_up_on=Group.DoesNotExist)
+    def find():
+        Group.objects.get()
+
     def main():
         do("first")
         try:
-            Group.objects.get()
+            find()
         except Group.DoesNotExist:
             do("create")
             do_in_retry("notify")

@@ -212,7 +212,7 @@ def test_running_async_job_stops_without_its_finally_blocks():
 
     async def part(ctx, item):
         try:
-            await ctx.wait_signal("go")
+            await ctx.wait_signal("go", newer=False)
         finally:
             await ado(item)
 

@@ -390,7 +390,7 @@ def test_opaque_step_value_blocks() -> None:
     with connection.cursor() as cursor:
         # An Erlang process ID (NEW_PID_EXT), which has no JSON representation.
         pid = bytes([131, 88, 119, 1]) + b"n" + bytes(12)
-        cursor.execute("UPDATE belay_steps SET value = %s WHERE job_id = %s", [pid, job_id])
+        cursor.execute("UPDATE belay_steps SET value = %s WHERE job_id = %s AND name = 'a'", [pid, job_id])
     result = replay(job_id)
     assert result.blocked is not None
     assert (result.blocked.on, result.blocked.name) == ("step", "a")

@@ -484,7 +484,7 @@ def test_async_job_with_an_instance_that_was_refreshed_but_never_saved(release):
 
     async def main(ctx):
         await (sale := Sale(pk=key)).arefresh_from_db()
-        await ctx.step("request", update_fields, sale, status="pending")
+        await ctx.step("request", lambda: update_fields(sale, status="pending"))
         await ctx.wait_signal("go")
         await request(sale, parcel="P1")
 
@@ -528,7 +528,7 @@ def test_omitted_value_that_a_step_cleared(field, is_saved):
     value, cleared = ("top secret", None) if field == "token" else ("x" * 20_000, "")
 
     def main(ctx):
-        ctx.step("create", update_fields, sale := Sale(), **{field: value})
+        ctx.step("create", update_fields, sale := Sale(), **{field: value}, ignore_args=[field])
         sale.refresh_from_db()
         ctx.step("clear", update_fields if is_saved else assign_fields, sale, **{field: cleared})
         ctx.wait_signal("go")

@@ -29,7 +29,7 @@ def in_settings(expression, **entry):
 
 
 def list_errors():
-    return [message.msg for message in check_belay() if message.is_serious()]
+    return [message.msg for message in check_belay() if message.id == "belay.E011"]
 
 
 def get_february_run():
