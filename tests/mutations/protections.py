@@ -77,6 +77,20 @@ PROTECTIONS: Final = (
         "tests/integration/api/test_repeated_tasks.py::test_async_job",
     ),
     Protection(
+        "no rerun after a handler has called an undo",
+        "engine/durable/failures.py",
+        " or calls_undo((*calls, *later), earlier)",
+        "",
+        "tests/integration/api/test_settled_undos.py::test_failed_call_cannot_run_again_after_its_handler_has_called_an_undo[equal-False]",
+    ),
+    Protection(
+        "a snooze keeps a failure that other work has followed",
+        "engine/durable/calls/snoozes.py",
+        "is_work(name) or ",
+        "",
+        "tests/integration/api/test_named_steps.py::test_snooze_keeps_a_failure_that_other_work_has_followed[child]",
+    ),
+    Protection(
         "a handwritten undo is not repeated",
         "engine/durable/compensations/compensation_job.py",
         "    settle(job_run.services, job, now)\n",
