@@ -72,7 +72,7 @@ def test_approval_records(admin_client, viewer, belay_clock):
     for answer, status in (approvals.approve, "#1 with no timeout"), (approvals.reject, "#2 until"):
         drain()
         assert f"Waiting for approval approval{status}" in read(viewer, job_id)
-        answer(job_id, by="finance")
+        answer(job_id, by="finance", request_id=f"approval{status[:2]}")
     drain()
     belay_clock.advance(60)
     drain()

@@ -312,7 +312,7 @@ def test_mismatch_in_a_concurrent_task(together):
         async def function(ctx):
             async def book(what, argument):
                 await ado(argument)
-                await ctx.wait_signal("go")
+                await ctx.wait_signal("go", newer=False)
                 await ado(f"confirm {what}")
 
             await ctx.on_abort(refund)
