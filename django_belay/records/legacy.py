@@ -34,8 +34,9 @@ def _is_under_review(entry: JSON) -> bool:
 def may_force_child(marker: Step | None) -> bool:
     """Return whether 1.5 has left it to a child job's parent to run its failed call again, as no handler called a step."""
     value = read_value(marker) if marker else None
-    is_old = isinstance(value, dict) and "is_decision" not in value
-    return is_old and value.get("reopened") is not None and not value.get("calls")
+    if not isinstance(value, dict) or "is_decision" in value:
+        return False
+    return value.get("reopened") is not None and not value.get("calls")
 
 
 def describe_handled_error(earlier: Sequence[Step], job: Job | None) -> dict[str, JSON]:
