@@ -235,13 +235,16 @@ def test_new_step_before_one_that_has_failed_is_a_difference(function):
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
-def test_failed_step_is_not_marked_unless_an_unfinished_job_has_got_past_it(is_caught):
+def test_failure_of_a_step_is_recorded_only_if_the_job_gets_past_it(is_caught):
     def function(ctx):
         with suppress(*[ConnectionError] * is_caught):
             ctx.step("notify", refuse)
         ctx.step("pack", list)
 
-    assert [one.name for one in client.get_steps(start(function).id)] == ["pack"] * is_caught
+    assert [one.name for one in client.get_steps(start(function).id)] == [
+        "$failed:notify",
+        "pack",
+    ] * is_caught
 
 
 @step(cost=Cost(tokens=1))

@@ -275,7 +275,9 @@ def test_enqueue_applies_options_and_prints_id() -> None:
     assert (row.input, row.priority, row.unique_key, row.meta) == ({"order_id": 5}, -3, "k", {"by": "me"})
     assert (row.queue, row.max_attempts) == ("slow", 2)
     assert timedelta(minutes=59) < row.ready_at - row.inserted_at < timedelta(minutes=61)
-    again = command("belay_enqueue", "belay_testapp.echo", "--input", '{"value": 1}', "--unique", "k")
+    again = command(
+        "belay_enqueue", "belay_testapp.send_receipt", "--input", '{"order_id": 1}', "--unique", "k"
+    )
     assert again.split() == [str(row.id), "ready", "duplicate"]
 
 
