@@ -17,6 +17,8 @@ from django_belay.records.unfreezing import get_handler_step, has_mismatch
 #: Frozen jobs have these texts in their errors, so never reword them.
 WAITED_IN_TRANSACTION: Final = "It waited inside atomic()"
 REPLACED_CALL: Final = "where an earlier run made a different call."
+#: Part of the difference after a lost callback. Accepting that skips no call.
+LOST_CALLBACK: Final = "committed, but its on_commit() callback"
 
 _ERROR_TYPE: Final = "django_belay.exceptions.ReplayDiverged"
 
@@ -40,6 +42,8 @@ def find_refusal(job: Any) -> str | None:
     difference = find_divergence(job)
     if difference is None:
         return "it is not frozen by a divergence"
+    if LOST_CALLBACK in difference:
+        return None
     if has_needed_review(job) or any(get_handler_step([entry]) for entry in job.errors):
         return "the calls that followed one of its errors may have undone its work"
     if difference.startswith(WAITED_IN_TRANSACTION) or difference.endswith(REPLACED_CALL):

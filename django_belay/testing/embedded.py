@@ -361,8 +361,9 @@ def sweep_leftovers(parent: Path, account: Account, installation: Path) -> list[
         except OSError:  # in use, or being deleted by another sweep
             continue
         stale = Cluster(base=base, account=account, installation=installation, users_lock=lock, is_kept=False)
-        stale._ensure_runnable()
-        stale.stop()
+        with contextlib.suppress(FileNotFoundError):  # Another sweep has deleted it meanwhile.
+            stale._ensure_runnable()
+            stale.stop()
         swept.append(base)
     return swept
 

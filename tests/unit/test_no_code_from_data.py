@@ -44,6 +44,7 @@ IMPORTERS = {
 }
 
 IMPORTS = {
+    "utils/imports.py:exec_module": "a package that the project is importing itself",
     "__init__.py:__getattr__": "a fixed table of lazy imports",
     "testing/__init__.py:__getattr__": "a fixed table of lazy imports",
     "storage/base/__init__.py:__getattr__": "a fixed table of lazy imports",

@@ -187,7 +187,7 @@ def test_rescheduling_times_out_current_wait(
 
 
 def test_second_wait_returns_same_signal(bench: Workbench) -> None:
-    bench.define(lambda ctx: [ctx.wait_signal("go"), ctx.wait_signal("go")])
+    bench.define(lambda ctx: [ctx.wait_signal("go"), ctx.wait_signal("go", newer=False)])
     job_id = bench.add()
     send(bench, f"job:{job_id}", 1)
     assert result(bench.run()) == [1, 1]

@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -11,8 +12,10 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_belay import client, step
+from django_belay.contract.outcome import DIFFERENCE, HANDLER_STEP
 from django_belay.exceptions import ReplayDiverged, StepMismatch
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.acceptance import LOST_CALLBACK, find_refusal
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import cleanup_jobs, deploy, do, done, finish, last_error, later
@@ -269,3 +272,12 @@ def test_admin_needs_one_job_and_the_permission_to_unfreeze(client, admin_client
     user.user_permissions.set(Permission.objects.filter(codename__in=["view_job", "retry_job"]))
     client.force_login(user)
     assert client.post(ACTION, {"ids": first.id}).status_code == 403
+
+
+def test_lost_callback_can_be_accepted_after_a_handler_has_stopped_the_job():
+    difference = f"Step 'mail#3' {LOST_CALLBACK} raised OSError."
+    errors = [
+        {HANDLER_STEP: "alert"},
+        {"type": "django_belay.exceptions.ReplayDiverged", DIFFERENCE: difference},
+    ]
+    assert find_refusal(SimpleNamespace(state="paused", errors=errors)) is None

@@ -212,7 +212,7 @@ def test_step_must_be_named_after_a_compensation():
             raise Fail("declined") from None
 
     original = start(pay)
-    with pytest.raises(InvalidInput, match=r"handler called 'send#3'.*fork\('charge#2'\)"):
+    with pytest.raises(InvalidInput, match=r"handler called 'send#3'.*retry it by its ID"):
         original.fork()
     assert result(original.fork("charge")) == "of1"
 

@@ -197,3 +197,18 @@ def test_failed_call_cannot_run_again_after_its_handler_has_called_an_undo(handl
     assert (handle.refresh().state, bool(handle.retry())) == ("paused", not is_refused)
     drain()
     assert ("shipped" in done) != is_refused
+
+
+def test_handlers_get_a_signal_that_is_sent_to_their_cleanup_job():
+    def main(ctx):
+        try:
+            ctx.wait_signal("paid")
+        finally:
+            done.append(ctx.wait_signal("approved"))
+
+    start(main).cancel()
+    drain()
+    [cleanup] = programs.cleanup_jobs()
+    cleanup.signal("approved", "yes")
+    drain(limit=5)
+    assert done == ["yes"]

@@ -22,6 +22,7 @@ from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
 from django_belay.records.job_log import LogMessage
+from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.utils.boundary import Real
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
@@ -106,7 +107,7 @@ def _describe_container(value: Any, depth: int) -> str | None:
         return f"{{{_join(pairs)}}}"
     if cls in (list, tuple) and len(value) == 2 and _is_secret(value[0]):  # A header, for example.
         return f"[{_describe(value[0], depth)}, {MASK}]"
-    if cls in (list, tuple, set, frozenset):
+    if cls in (list, tuple, set, frozenset, StableSet, StableFrozenSet):
         return f"[{_join(_describe(item, depth) for item in value)}]"
     if is_dataclass(cls):
         names = (field.name for field in fields(cls) if field.repr)

@@ -24,6 +24,7 @@ from django_belay.records.compensations import (
     name_undo,
 )
 from django_belay.records.reserved import CLEANUP, RETRY
+from django_belay.records.stable_sets import StableSet
 from django_belay.records.step_history import Header, read_value
 
 _MAX_DEPTH = 6
@@ -150,7 +151,7 @@ def _copy_containers(value: Any, depth: int = _MAX_DEPTH) -> Any:
     """Copy plain data, which a loop may reuse for its next call. Other objects keep their identity."""
     if depth and type(value) is dict:
         return {key: _copy_containers(item, depth - 1) for key, item in value.items()}
-    if depth and type(value) in (list, tuple, set):
+    if depth and type(value) in (list, tuple, set, StableSet):
         return type(value)(_copy_containers(item, depth - 1) for item in value)
     return value
 

@@ -17,6 +17,7 @@ from django_belay.contract.job import Step
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.records.acceptance import LOST_CALLBACK
 from django_belay.records.reserved import CALLBACK, CLEANUP
 from django_belay.records.step_history import read_value
 
@@ -91,7 +92,7 @@ class Callbacks:
             # Accepting a divergence covers all equal ones, so each of a job's failures needs its own text.
             suffix = f" (failure {number} of this job)" if number > 1 else ""
             record = f"{CALLBACK}{number}"
-            problem = f"Step {self._name!r} committed, but its on_commit() callback {what}{suffix}."
+            problem = f"Step {self._name!r} {LOST_CALLBACK} {what}{suffix}."
             self._steps.record_quietly(record, problem)
         return record
 

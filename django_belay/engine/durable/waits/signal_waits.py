@@ -65,10 +65,12 @@ class SignalWait(Wait[JSON]):
         else:
             self.deadline = None if duration is None else get_start(job_run) + duration
             newer_than = self._last_seen(name) if newer else None
+        # The sweeper wakes a cleanup job for a signal to its own ID, so it must read that too.
+        scopes = (*names.read_scopes(job.id, job.workflow_id, scope), names.job_scope(job_run.run.job.id))
         self.signal = Awaiting(
             scope=names.job_scope(job.id) if scope is None else scope,
             name=name,
-            read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
+            read_scopes=tuple(dict.fromkeys(scopes)),
             newer_than=newer_than,
         )
 
