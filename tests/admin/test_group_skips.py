@@ -261,6 +261,7 @@ def test_which_ancestors_count(add_parent, is_skipped):
 
 @pytest.mark.parametrize("is_undone", [False, True], ids=["due", "started"])
 @pytest.mark.parametrize("way", ["bulk", "command", "several filters", "admin", "mcp", "with children"])
+@pytest.mark.release
 def test_ancestor_that_the_same_retry_resumes_does_not_count(admin_client, way, is_undone):
     def middle(ctx):
         charge()

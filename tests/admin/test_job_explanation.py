@@ -32,7 +32,7 @@ from tests.integration.commands.advice_helpers import fail_by_mismatch
 from tests.integration.manual_worker import claim, storage
 from tests.project_kind import ADMIN
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 
 def test_failure_names_its_step_and_line(admin_client, viewer):

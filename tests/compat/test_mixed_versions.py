@@ -79,6 +79,7 @@ def serve_journal(project):
 
 @pytest.mark.parametrize("storage", ["journal"])
 @pytest.mark.parametrize("older", ["owner", "client"])
+@pytest.mark.release
 def test_journal_refuses_another_release(project, previous_source, older):
     sources = {"owner": ROOT, "client": ROOT, older: previous_source}
     project.write("urls.py", ADMIN_URLS)

@@ -170,6 +170,7 @@ LOCAL_WAITS = {
 @pytest.mark.usefixtures("_no_grace")
 @pytest.mark.parametrize("style", ["sync", "async"])
 @pytest.mark.parametrize("name", LOCAL_WAITS)
+@pytest.mark.release
 def test_tasks_that_wait_for_each_other_park_unreported(driver, name, style):
     async def job():
         await LOCAL_WAITS[name]()

@@ -106,6 +106,7 @@ def test_wait_parks_when_another_job_needs_its_connection(make_child, function):
 
 
 @pytest.mark.parametrize("is_polling", [False, True])
+@pytest.mark.release
 def test_job_that_is_asked_to_park_asks_again_only_if_work_outside_steps_prevents_it(make_child, is_polling):
     runs, calls = [], []
 

@@ -22,6 +22,7 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, reported, start
 
 clock = programs.clock
+pytestmark = pytest.mark.release
 
 STAYS, UNFINISHED, DELETED = "stays", "had finished", "had been deleted"
 

@@ -198,7 +198,8 @@ def test_bulk_operation_by_ids(
     where = bulk.where(ids=[oldest, 2**40, newest, ineligible, oldest, 2**41, ineligible, 2**42])
     with mock.patch.object(bulk, "_find_ids", wraps=bulk._find_ids) as find_ids:
         results = list(operation(where, limit=limit, **options))
-    assert find_ids.called is (limit is not None)
+    # A retry of several IDs is a group, whose jobs are always read.
+    assert find_ids.called is (limit is not None and operation is not bulk.retry)
     assert [(result.job_id, result.done, result.state, result.reason) for result in results] == [
         (newest, True, new_state, None),
         (ineligible, False, invalid_state, f"state is {invalid_state}"),

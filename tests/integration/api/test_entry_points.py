@@ -127,7 +127,10 @@ def list_creators():
         for function in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 calls = [ast.unparse(node.func) for node in ast.walk(function) if isinstance(node, ast.Call)]
-                if any({call, call.rpartition(".")[2]} & CREATORS for call in calls):
+                # This only derives the key of a row that has been built, and needs django-tenants.
+                if function.name != "move_to_schema" and any(
+                    {call, call.rpartition(".")[2]} & CREATORS for call in calls
+                ):
                     found.add((str(path), function.name))
     return {
         (file, name)

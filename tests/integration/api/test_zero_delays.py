@@ -119,6 +119,7 @@ def test_zero_delays_back_off_after_an_unfreeze(clock, as_in_a_worker):
         (lambda attempt: attempt // 2, [0, 1, 1, 2, 2]),
     ],
 )
+@pytest.mark.release
 def test_zero_delays_wait_no_longer_than_the_backoff(clock, as_in_a_worker, place, rate, backoff, gaps):
     service = Service(*[0] * 5)
     with override_belay(RATES={"crm": "1000/h"}):

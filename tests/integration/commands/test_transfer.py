@@ -200,7 +200,7 @@ def test_import_keeps_existing_rows_and_reports_conflicts(
 
     def fill(number: int) -> list[int]:
         queues.put("mail", limit=number)
-        schedules.put("nightly", f"0 {number} * * *", jobs.plain, {"number": 1})
+        schedules.put("nightly", f"0 {number} * * *", jobs.plain, {"number": 1}, timezone="UTC")
         storage.debit_counters([("queue:mail", window_start(now, 60), number)], now=now)
         for scope in ("shop", "wf:w"):
             storage.write_signal(scope, "go", number, now=now)

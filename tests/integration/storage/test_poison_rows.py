@@ -37,7 +37,7 @@ from tests.integration.poison import LONG_AGO, POISONS, execute, insert_job, ins
 from tests.integration.storage.poison_rows_helpers import sweeper
 from tests.integration.workers import StartWorker, eventually
 
-pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
+pytestmark = [pytest.mark.django_db, pytest.mark.postgres, pytest.mark.release]
 
 Plant = Callable[[], Any]
 

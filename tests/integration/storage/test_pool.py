@@ -24,7 +24,7 @@ from django_belay.testing.postgres import PostgresServer
 from soak.proxy import Proxy, dial
 from tests.integration.workers import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.release]
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.merge]
 def test_worker_runs_tasks(site: Site, start_worker: StartWorker) -> None:
     plain = tasks.marks.enqueue("t")
     coroutine = tasks.echo_async.using(queue_name="work").enqueue([1, 2])
-    retried = tasks.attempt.using(queue_name="work").enqueue(1)
+    retried = tasks.attempt.using(queue_name="work", max_attempts=2).enqueue(1)
     failed = tasks.fails.using(queue_name="work", max_attempts=1).enqueue("bad luck")
     assert start_worker("--until-empty", BACKOFF=[0.1]).wait() == 0
     for result in (plain, coroutine, retried, failed):
