@@ -298,7 +298,7 @@ PROTECTIONS: Final = (
         "engine/durable/calls/handlers.py",
         "if find_difference(error):",
         "if False:",
-        "tests/integration/api/test_frozen_mismatches.py::test_rollback_saves_the_order[fallback]",
+        "tests/integration/api/test_frozen_mismatches.py::test_mismatch_inside_a_handler_does_not_stop_the_job_for_good",
     ),
     Protection(
         "freeze: a mismatch takes no attempt",

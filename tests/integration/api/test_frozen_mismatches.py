@@ -105,6 +105,24 @@ def test_rollback_saves_the_order(change):
     assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
 
 
+def test_mismatch_inside_a_handler_does_not_stop_the_job_for_good():
+    def define(first):
+        def function(ctx):
+            try:
+                raise LookupError
+            except LookupError:
+                do("fallback")
+                do(first)
+                ctx.wait_signal("go")
+            do("ship")
+
+        return function
+
+    handle = break_job(define("charge"), define("changed"))
+    assert handle.state == "paused"
+    assert (roll_back(handle, define("charge")), done) == ("succeeded", ["fallback", "charge", "ship"])
+
+
 @pytest.mark.parametrize(
     "options", [{"max_attempts": 1}, {"give_up_on": [Exception]}, {"retry_on": [OSError]}]
 )
