@@ -849,7 +849,7 @@ def test_partition_reads_the_tasks_argument(project):
     assert call(project, code) == str([(shop, "succeeded") for shop in ("a", "0000", "main", "")])
 
 
-def test_job_that_sends_a_task_again_when_it_resumes_gets_a_warning(project):
+def test_job_that_resumes_does_not_send_its_task_again(project):
     tasks = """
         from django_belay import job
 
@@ -863,9 +863,7 @@ def test_job_that_sends_a_task_again_when_it_resumes_gets_a_warning(project):
     project.work()
     project.manage("belay_signal", "send", job_id, "packed")
     project.work()
-    shown = project.manage("belay_jobs", "show", job_id).stdout
-    assert "): succeeded" in shown
-    assert "It sent the task 'shop.tasks.add' in code that runs again" in shown
+    assert sorted(row[:2] for row in summary(project)) == [("add", "succeeded"), ("fulfill", "succeeded")]
 
 
 def test_task_that_returns_early_is_not_reported_until_that_is_accepted(project):
