@@ -18,6 +18,8 @@ from tests.integration.api.accidents import belay_jobs, charge, down, run, ship
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, done
 
+pytestmark = pytest.mark.release
+
 clock, outage = programs.clock, accidents.outage
 
 COMMAND = "belay_jobs unfreeze --auto-frozen --kind programs.main"

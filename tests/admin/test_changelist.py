@@ -29,7 +29,7 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.manual_worker import ack, claim, park, run
 from tests.project_kind import User
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 GetList = Callable[..., str]
 

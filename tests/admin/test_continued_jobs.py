@@ -18,7 +18,7 @@ from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text, run_action
 from tests.integration.manual_worker import storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 
 @job(kind="continued.crawl")

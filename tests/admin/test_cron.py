@@ -27,7 +27,7 @@ from tests.admin.helpers import page_text, user_with
 from tests.integration.manual_worker import storage
 from tests.project_kind import ADMIN
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 ADD = reverse("admin:belay_cron_add")
 ENTRY = {

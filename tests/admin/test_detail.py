@@ -29,7 +29,7 @@ from tests.integration.manual_worker import claim, park, run, storage
 from tests.integration.poison import insert_job
 from tests.project_kind import User
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 
 @pytest.fixture

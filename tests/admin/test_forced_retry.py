@@ -1,5 +1,6 @@
 """The pages of a job whose exception handler called a step."""
 
+import pytest
 from django.urls import reverse
 
 from django_belay import step
@@ -10,6 +11,8 @@ from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fi
 from tests.integration.api.forced_retry_helpers import deliver
 from tests.integration.api.programs import fail_once, finish, start
 from tests.integration.manual_worker import run
+
+pytestmark = pytest.mark.release
 
 clock, fail = programs.clock, forced_retry_helpers.fail
 

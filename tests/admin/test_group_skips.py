@@ -30,6 +30,8 @@ from tests.integration.api.accidents import belay_jobs, charge, down, ship
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import deploy, do, done
 
+pytestmark = pytest.mark.release
+
 clock, outage = programs.clock, accidents.outage
 
 KIND = "programs.child"

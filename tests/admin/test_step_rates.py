@@ -27,7 +27,7 @@ from tests.admin.helpers import page_text, user_with
 from tests.admin.queue_keys_helpers import command
 from tests.integration.manual_worker import storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 OVERVIEW = reverse("admin:belay_overview")
 

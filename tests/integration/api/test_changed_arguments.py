@@ -16,6 +16,8 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, finish, freezes, last_error, start
 from tests.project_kind import User
 
+pytestmark = pytest.mark.release
+
 clock, old_records = programs.clock, programs.old_records
 
 

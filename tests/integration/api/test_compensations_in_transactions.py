@@ -26,6 +26,8 @@ from tests.integration.api.programs import (
     start,
 )
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 ids = itertools.count(1000)
 

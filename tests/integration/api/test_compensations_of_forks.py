@@ -23,6 +23,8 @@ from tests.behaviour.concurrency import wait_until_blocked
 from tests.integration.api import programs
 from tests.integration.api.programs import do, done, fail_once, finish, reported, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 

@@ -27,6 +27,8 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, done, finish, later, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 

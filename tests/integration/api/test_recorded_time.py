@@ -13,6 +13,8 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, done, reported, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 WARNING = "can't tell which call of ctx.now() recorded a time"

@@ -21,6 +21,8 @@ from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import ado, deploy, do, do_in_retry, done, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 

@@ -41,6 +41,8 @@ from tests.integration.api.programs import (
     start,
 )
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 #: The first key of each payment, and the errors of the payments that get no answer.

@@ -36,6 +36,8 @@ from tests.integration.api.recorded_accidents import (
     waits_for_child,
 )
 
+pytestmark = pytest.mark.release
+
 clock, outage = programs.clock, accidents.outage
 
 

@@ -25,6 +25,8 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, failures, last_error
 from tests.integration.manual_worker import storage
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 RATES = {"crm": "2/m", "fast": "2/s", "shop": {"allowed": 1, "period": "1m", "per_key": True}}
 MINUTE = timedelta(minutes=1)

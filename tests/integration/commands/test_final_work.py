@@ -15,6 +15,8 @@ from tests.integration.commands.final_work_helpers import after_handler, after_o
 from tests.integration.commands.jobs_helpers import as_json
 from tests.integration.commands.show_helpers import list_commands, show
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 REPEATED = "would repeat work whose undo was withdrawn: step rent#"
 
