@@ -229,3 +229,10 @@ def test_robust_callback_is_reported_only_for_the_call_that_a_step_added(is_firs
                 transaction.set_rollback(True)
 
     assert (finish(start(main)), bool(reported())) == ("succeeded", is_first)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_worker_logs_a_callbacks_error_unless_the_job_is_encrypted(caplog, encrypted):
+    assert settle(programs.deploy(atomic_step, encrypted=encrypted).enqueue()) == "paused"
+    assert "An on_commit() callback of step" in caplog.text
+    assert ("ConnectionError: ann@example.com" in caplog.text) is not encrypted

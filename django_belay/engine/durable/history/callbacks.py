@@ -14,7 +14,7 @@ from itertools import count
 from typing import TYPE_CHECKING, TypeAlias
 
 from django_belay.contract.job import Step
-from django_belay.engine.run import Run
+from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.acceptance import LOST_CALLBACK
@@ -59,8 +59,9 @@ class Callbacks:
             except Exception as error:
                 message = "An on_commit() callback of step %r of job %s raised an exception on attempt %s."
                 job = self._run.job
+                shown = None if has_secrets(job, self._run.definition) else error
                 worker_log.warning(
-                    message, self._name, job.id, attempt, exc_info=True, extra=job_log_fields(job)
+                    message, self._name, job.id, attempt, exc_info=shown, extra=job_log_fields(job)
                 )
                 what = f"raised {type(error).__name__}"
                 if record is None and self._may_stop and not is_robust:
