@@ -27,7 +27,7 @@ from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 from django_belay.storage.base import Controlled
 
-from . import divergences, repair, replay
+from . import divergences, fork, repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
 from .group_skips import ResumeForm
 from .menu import MENU
@@ -306,9 +306,9 @@ _ALL: Final = (
         ),
         title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
-        perform=repair.fork,
-        log_message=repair.describe_fork,
-        form=repair.ForkForm,
+        perform=fork.fork,
+        log_message=fork.describe_fork,
+        form=fork.ForkForm,
         note=_("Steps that run again repeat their side effects."),
     ),
     Action(
