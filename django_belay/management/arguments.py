@@ -25,6 +25,7 @@ from django.utils.timezone import get_current_timezone
 
 from django_belay import conf, parsing
 from django_belay._api import queue_names
+from django_belay.parsing.ids import parse_id_file
 from django_belay.utils.printable import printable
 
 ValueT = TypeVar("ValueT")
@@ -261,9 +262,7 @@ def get_json(label: str, text: str, *, max_bytes: int | None = None) -> Any:
 def read_ids() -> list[int]:
     """Return the job IDs in standard input, which may be empty."""
     data = _read_stdin("job IDs", MAX_ID_BYTES, MAX_ID_BYTES)
-    lines = (data if isinstance(data, str) else data.decode(errors="replace")).splitlines()
-    label, filled = "job ID in standard input", filter(None, map(parsing.clean, lines))
-    return [job_id for line in filled for job_id in parse(label, parsing.parse_ids, line)]
+    return parse("job ID in standard input", parse_id_file, data)
 
 
 def _read_stdin(label: str, max_bytes: int, limit: int) -> str | bytes:

@@ -176,17 +176,12 @@ def parse_integer(text: str, *, minimum: int = -MAX_BIGINT - 1, maximum: int = M
 
 def parse_id(text: str) -> int:
     """Parse a job ID such as ``42`` or ``#42``."""
-    first, *_others = parse_ids(text)
-    if len(clean(text).replace(",", " ").split()) > 1:  # parse_ids() omits duplicates, as in "123,123".
-        raise _invalid(text, "must be a single job ID.")
-    return first
-
-
-def parse_ids(text: str) -> list[int]:
-    """Parse job IDs that are separated by commas or whitespace."""
-    if re.fullmatch(r"[1-9]\d?,\d{3}", clean(text)):
-        raise _invalid(text, "could be one job ID or several. Omit the commas, or replace them with spaces.")
-    return [parse_integer(item.removeprefix("#")) for item in parse_list(",".join(text.split()))]
+    first, *others = parse_name(clean(text).replace(",", " ")).split() or [text]
+    if others:
+        raise _invalid(text, "must be a single job ID, without separators.")
+    if re.search(r"[\d.]e[+-]?\d", first, re.I):  # As a spreadsheet shows a long number.
+        raise _invalid(text, "may have been rounded. Write every digit of the job ID.")
+    return parse_integer(first.removeprefix("#"))
 
 
 def parse_money(text: str) -> Decimal:

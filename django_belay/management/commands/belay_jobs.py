@@ -35,7 +35,8 @@ from django_belay.management import arguments, output
 from django_belay.management.job_report import format_report
 from django_belay.management.log_report import log_as_json
 from django_belay.management.output import PrintingCommand
-from django_belay.parsing import clean, parse_ids, parse_money
+from django_belay.parsing import clean, parse_money
+from django_belay.parsing.ids import parse_ids
 from django_belay.queries.retrying import step_errors
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records import acceptance

@@ -167,6 +167,14 @@ def test_ids_are_read_from_standard_input(pipe, text, arguments, frozen):
     assert [index for index in range(3) if client.get(ids[index]).state == "paused"] == frozen
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_standard_input_can_be_a_file_from_windows(pipe, encoding):
+    first, other, last = (jobs.echo.enqueue(number) for number in range(3))
+    pipe(f"{first.id}\r\n{last.id}\r\n".encode(encoding))
+    command("belay_jobs", "freeze", "-")
+    assert [job.refresh().state for job in (first, other, last)] == ["paused", "ready", "paused"]
+
+
 @pytest.mark.parametrize("action", [["cancel"], ["unfreeze"], ["retry"], ["retry", "--children"]])
 def test_empty_standard_input_selects_nothing(pipe, action):
     jobs.echo.enqueue(1)
@@ -183,7 +191,8 @@ def test_empty_standard_input_selects_nothing(pipe, action):
         (b"", ["-", "--queue", "default"], "not both"),
         (b"No jobs.", ["-"], "Invalid job ID in standard input"),
         (b"\xff\x00", ["-"], "Invalid job ID in standard input"),
-        (b"1,234", ["-"], "one job ID or several"),
+        (b"1,234,567", ["-"], "one job ID or several"),
+        (b"", ["-", "1,234,567"], "one job ID or several"),
         pytest.param(b" " * 2**24, ["-"], "too large", id="large"),
     ],
 )

@@ -13,6 +13,7 @@ import pytest
 
 from django_belay import parsing as p
 from django_belay.contract.state import STATES
+from django_belay.parsing.ids import parse_ids
 
 NOW = datetime(2026, 6, 30, 23, tzinfo=UTC)  # July 1 in Berlin.
 MINUTE = timedelta(minutes=1)
@@ -31,9 +32,9 @@ ACCEPTED: list[tuple[Callable[[str], Any], list[str], Any]] = [
     (p.parse_integer, ["1000", "+1000", "1,000", "1_000", "1 000", "1000.0", "1e3"], 1000),
     (p.parse_integer, ["-3"], -3),
     (p.parse_id, ["42", "#42"], 42),
-    (p.parse_ids, ["1,2,3", "1, 2, 3,", "#1 #2\r\n3", "1,2,3,1"], [1, 2, 3]),
-    (p.parse_ids, ["101,102,103"], [101, 102, 103]),
-    (p.parse_ids, ["100,101"], [100, 101]),
+    (parse_ids, ["1,2,3", "1, 2, 3,", "#1 #2\r\n3", "1,2,3,1"], [1, 2, 3]),
+    (parse_ids, ["1, 234, 567", "#1,#234,#567", "#1 #234 #567", "1\n234\n567", "1\t234\t567"], [1, 234, 567]),
+    (parse_ids, ["998,999,1000", "998 999 1000", "998.0 999.0 1000.0"], [998, 999, 1000]),
     (p.parse_number, ["1234.5", "1,234.50"], Decimal("1234.5")),
     (p.parse_money, ["1.5", "$1.50", "$ 1.50", "1.50 usd", "US$1.5"], Decimal("1.50")),
     (p.parse_size, ["1610612736", "1.5G", "1.5 GiB", "1536mb", "1536Mi"], 3 << 29),
@@ -77,7 +78,10 @@ REJECTED: list[tuple[Callable[[str], Any], list[str], str]] = [
     (p.parse_integer, ["1.000"], "ambiguous"),
     (partial(p.parse_integer, minimum=1), ["0"], "at least 1"),
     (partial(p.parse_integer, maximum=9), ["10"], "at most 9"),
-    (p.parse_ids, ["1,234", "12,345"], "one job ID or several"),
+    (parse_ids, ["1,234", "100,101", "#1,234", "1,234,", "1,234, 1,235", "7 1,234"], "one job ID or several"),
+    (parse_ids, ["1,234,567", "12,34,567", "1 234 567", "7 1\u00a0234\u00a0567"], "Write 1234567 for"),
+    (parse_ids, ["1.23457E+06", "7 1e3"], "may have been rounded"),
+    (parse_ids, ["1.234.567", "1'234", "1;2"], "not an integer"),
     (at, ["2027-01-01+02:00"], "a time or a UTC offset"),
     (p.parse_id, ["1,2"], "single job ID"),
     (p.parse_number, ["inf", "NaN", ""], "not a number"),
