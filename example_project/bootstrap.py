@@ -335,7 +335,7 @@ def require_distributions(extra: str) -> None:
 
 
 def distributions(extra: str) -> list[str]:
-    """Return the names of the project's direct dependencies, including those of ``extra``."""
+    """Return the names of the project's direct dependencies, including those of ``extra``, that have no marker."""
     project = read_project()
     optional = project["optional-dependencies"]
     if extra not in optional:
@@ -343,10 +343,11 @@ def distributions(extra: str) -> list[str]:
     names: set[str] = set()
     requirements = [*project["dependencies"], *optional[extra]]
     while requirements:
-        name, extras = re.match(r"([\w.-]+)(?:\[([\w,-]+)\])?", requirements.pop()).groups("")  # type: ignore[union-attr]
+        requirement = requirements.pop()
+        name, extras = re.match(r"([\w.-]+)(?:\[([\w,-]+)\])?", requirement).groups("")  # type: ignore[union-attr]
         if name == project["name"]:
             requirements += [nested for included in extras.split(",") for nested in optional[included]]
-        else:
+        elif ";" not in requirement:
             names.add(name)
     return sorted(names)
 
