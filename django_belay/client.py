@@ -209,13 +209,14 @@ def retry(
     *,
     budget: Budget | None = None,
     after_compensations: bool = False,
+    confirm: bool = False,
     join: bool = False,
 ) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
     If its exception handler has failed or frozen the job, the failed call runs again and the handler's calls are passed
     over. Check first that they undid nothing. The job is left unchanged if the handler started a child job, if it called
-    or withdrew an undo, or if another job now has its unique key.
+    or withdrew an undo, if its payload was erased, or if another job now has its unique key.
 
     Args:
         job_id: The job's ID.
@@ -223,10 +224,14 @@ def retry(
             the job's budget includes its children, the descendants that it stopped are retried too.
         after_compensations: Continue a job whose ``ctx.on_abort()`` calls have finished. Pass it only if they undid
             nothing, because no finished step runs again. They run again if the job fails or is cancelled again.
+        confirm: Retry the job although a call has had no result for over a day. Check with the service first: if it
+            has forgotten the call's idempotency key, it repeats the operation.
         join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
     """
     return control.apply(
-        Retry.with_budget(budget, force=True, after_compensations=after_compensations), job_id, join=join
+        Retry.with_budget(budget, force=True, after_compensations=after_compensations, confirm=confirm),
+        job_id,
+        join=join,
     )
 
 
@@ -254,18 +259,23 @@ def freeze(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Co
     return control.apply(Freeze(), job_id, join=join)
 
 
-def unfreeze(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-    """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived."""
-    return control.apply(Unfreeze(), job_id, join=join)
+def unfreeze(
+    job_id: int | str, *, confirm: bool = False, join: bool = False
+) -> Controlled | Deferred[Controlled]:
+    """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived.
+
+    See ``retry()`` for ``confirm``.
+    """
+    return control.apply(Unfreeze(confirm=confirm), job_id, join=join)
 
 
-def accept_divergence(job_id: int | str) -> Controlled | Deferred[Controlled]:
+def accept_divergence(job_id: int | str, *, confirm: bool = False) -> Controlled | Deferred[Controlled]:
     """Let a job continue past the divergence that froze it, and record that on the job.
 
     Read the divergence in the job's last error first. The job freezes again at any other difference. It is left
-    unchanged if something else froze it, or if continuing may repeat a finished call.
+    unchanged if something else froze it, or if continuing may repeat a finished call. See ``retry()`` for ``confirm``.
     """
-    return divergences.accept(job_id)
+    return divergences.accept(job_id, confirm=confirm)
 
 
 def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:

@@ -196,11 +196,13 @@ class JobHandle(Generic[R_co]):
         *,
         budget: Budget | None = None,
         after_compensations: bool = False,
+        confirm: bool = False,
         join: bool = False,
     ) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
         return self._control(
-            Retry.with_budget(budget, force=True, after_compensations=after_compensations), join
+            Retry.with_budget(budget, force=True, after_compensations=after_compensations, confirm=confirm),
+            join,
         )
 
     def fork(
@@ -237,13 +239,13 @@ class JobHandle(Generic[R_co]):
         """Prevent the job from running until ``unfreeze()`` is called."""
         return self._control(Freeze(), join)
 
-    def unfreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Allow the frozen job to run again."""
-        return self._control(Unfreeze(), join)
+    def unfreeze(self, *, confirm: bool = False, join: bool = False) -> Controlled | Deferred[Controlled]:
+        """Allow the frozen job to run again. See ``client.unfreeze()``."""
+        return self._control(Unfreeze(confirm=confirm), join)
 
-    def accept_divergence(self) -> Controlled | Deferred[Controlled]:
+    def accept_divergence(self, *, confirm: bool = False) -> Controlled | Deferred[Controlled]:
         """Let the job continue past the divergence that froze it. See ``client.accept_divergence()``."""
-        return self._apply(divergences.accept)
+        return self._apply(lambda job_id: divergences.accept(job_id, confirm=confirm))
 
     def erase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Erase the finished job's application data. See ``client.erase_payload()``."""

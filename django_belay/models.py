@@ -354,10 +354,10 @@ class Job(ReadOnlyModel):
         return to_dollars(self.spent_usd_micros)
 
     def retry(
-        self, *, after_compensations: bool = False, join: bool = False
+        self, *, after_compensations: bool = False, confirm: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Run a failed or cancelled job again; see ``django_belay.client.retry()``."""
-        return client.retry(self.pk, after_compensations=after_compensations, join=join)
+        return client.retry(self.pk, after_compensations=after_compensations, confirm=confirm, join=join)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False

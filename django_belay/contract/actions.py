@@ -75,6 +75,10 @@ class Update(BaseAction):
     def get_columns(self) -> Columns:
         raise NotImplementedError
 
+    def get_states(self) -> frozenset[State]:
+        """Return those of ``states`` that it changes with these parameters."""
+        return self.states
+
 
 class Transition(BaseAction):
     """An action that changes a job's state and may affect its workflow, its parent or its wait.
@@ -107,7 +111,7 @@ class Retry(Transition):
 
     A job is skipped if another job now has its unique key, or if it has begun to undo its work. So is a job that
     its exception handler has stopped, unless it was given by its ID, which sets ``force``. See ``records.handled_error``. For
-    ``after_compensations``, see ``records.resumption``.
+    ``after_compensations``, see ``records.resumption``. For ``confirm``, see ``storage.base.confirmations``.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
     retried too. If there are any, the action succeeds even if the job itself cannot be retried.
@@ -124,21 +128,27 @@ class Retry(Transition):
     include_children: bool = False
     force: bool = False
     after_compensations: bool = False
+    confirm: bool = False
 
     @classmethod
     def with_budget(
-        cls, budget: Budget | None, *, force: bool = False, after_compensations: bool = False
+        cls,
+        budget: Budget | None,
+        *,
+        force: bool = False,
+        after_compensations: bool = False,
+        confirm: bool = False,
     ) -> Retry:
         """Return a retry that sets the limits of ``budget``, if there is one."""
+        action = cls(force=bool(force), after_compensations=bool(after_compensations), confirm=bool(confirm))
         if budget is None:
-            return cls(force=bool(force), after_compensations=bool(after_compensations))
+            return action
         check_budget(budget)
-        return cls(
+        return replace(
+            action,
             usd_micros=budget.usd_micros,
             tokens=budget.tokens,
             include_children=budget.include_children,
-            force=bool(force),
-            after_compensations=bool(after_compensations),
         )
 
     @property
@@ -184,6 +194,8 @@ class Cancel(Transition):
 
 @dataclass(frozen=True, kw_only=True)
 class Reschedule(Update):
+    """Change when a job is due. With ``keeps_waits``, an awaiting job is left unchanged, so its wait doesn't time out."""
+
     name = "reschedule"
     verb = "rescheduling"
     summary = "Change when ready jobs run or when waiting jobs time out."
@@ -191,6 +203,10 @@ class Reschedule(Update):
     states = frozenset({"ready", "awaiting"})
 
     ready_at: datetime
+    keeps_waits: bool = False
+
+    def get_states(self) -> frozenset[State]:
+        return self.states - {"awaiting"} if self.keeps_waits else self.states
 
     def get_columns(self) -> Columns:
         return Columns(ready_at=self.ready_at)
@@ -242,6 +258,14 @@ class Unfreeze(Transition):
     permission = "freeze_job"
     states = frozenset({"paused"})
     resumes_wait = True
+
+    confirm: bool = field(
+        default=False,
+        metadata={"help": "Also resume jobs with a call that has had no result for over a day."},
+    )
+
+    def clean(self) -> Self:
+        return replace(self, confirm=bool(self.confirm))
 
     def get_changes(self, job: Subject, now: datetime) -> Changes:
         if job.signal_present:

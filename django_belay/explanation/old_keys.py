@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
 from typing import Any, Final
@@ -17,16 +17,14 @@ from django_belay._api.timezones import to_utc
 from django_belay.contract.job import Step as StepRow
 from django_belay.failures import list_generations
 from django_belay.models import Step
-from django_belay.records.call_keys import find_key_records
+from django_belay.records.old_keys import KEY_LIFETIME as KEY_LIFETIME
+from django_belay.records.old_keys import list_old_calls
 from django_belay.records.reserved import ABORT, CALL_KEY, FAILED, UNDO
-from django_belay.records.unfinished_calls import list_unanswered
 
 from .facts import JobFacts, starts_with
 from .style import Style
 from .waits import MAX_LISTED
 
-#: How long Stripe's v1 API is sure to remember a key.
-KEY_LIFETIME: Final = timedelta(days=1)
 #: The number of jobs whose records one query reads.
 BATCH: Final = 2_000
 
@@ -45,7 +43,7 @@ def find_old_calls(
             descendants = chain.from_iterable(list_generations(jobs, *batch))
             found |= find_old_calls(jobs, (job.pk for job in descendants), now)
         for job_id, steps in _read_histories(jobs, batch, now - KEY_LIFETIME):
-            if calls := _list_old_calls(steps, now - KEY_LIFETIME):
+            if calls := list_old_calls(steps, now):
                 found[job_id] = calls
     return found
 
@@ -76,26 +74,6 @@ def _to_row(job_id: int, seq: int, name: str, at: datetime, value: bytes | None)
     return StepRow(
         job_id=job_id, seq=seq, name=name, value=data, usd_micros=0, tokens=0, inserted_at=to_utc(at)
     )
-
-
-def _list_old_calls(steps: Sequence[StepRow], before: datetime) -> list[str]:
-    records = find_key_records(steps)
-    # A key is as old as its first record, even if a deployment has moved its call since.
-    old = {
-        records[step.name].key_name
-        for step in steps
-        if step.name in records and step.inserted_at and step.inserted_at < before
-    }
-    if not old:
-        return []
-    keys = {record.call: record.key_name for record in records.values()}
-    # No run repeats a call whose failure is recorded, or one inside a step that has an outcome.
-    outcomes = {step.name.removeprefix(FAILED) for step in steps}
-    return [
-        call
-        for call, parents in list_unanswered([], steps).items()
-        if keys.get(call) in old and outcomes.isdisjoint((call, *parents))
-    ]
 
 
 def warn_about_job(facts: JobFacts, style: Style) -> str:

@@ -20,10 +20,11 @@ from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, Step
 from django_belay.records.cleanup import COMPENSATING, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.records.compensations import find_undone_step, list_compensations
+from django_belay.records.erasure import ERASED
 from django_belay.records.final_work import list_withdrawn
 from django_belay.records.handled_error import RETRY_HINT, HandledError, find_handled_error, find_held
 from django_belay.records.reserved import CLEANUP, FORCED
-from django_belay.records.retry_reasons import HANDLER_REASON, describe_undone
+from django_belay.records.retry_reasons import ERASED_REASON, HANDLER_REASON, describe_undone
 from django_belay.records.shared_compensations import SHARED
 from django_belay.records.step_history import read_value
 from django_belay.records.unfreezing import is_rerun_refused
@@ -40,6 +41,7 @@ def find_refusal(
     read_steps: Callable[[], Sequence[Step]],
     get_state: Callable[[str], str | None],
     job: Job | None = None,
+    is_erased: bool = False,
 ) -> str | None:
     """Return why a job's history prevents a retry, or ``None`` if it doesn't.
 
@@ -48,7 +50,10 @@ def find_refusal(
         read_steps: Returns its history. This is called only if ``action`` passes over one of its markers.
         get_state: Looks up a job by its unique key.
         job: Its row. The backends omit it, because ``writes.control()`` has called ``find_handler_refusal()``.
+        is_erased: Whether its payload was erased, for a caller that omits ``job``.
     """
+    if is_erased or (job is not None and job.input == ERASED):
+        return ERASED_REASON
     renames = get_renames(action)
     markers = [name for name in NOT_RESUMABLE if name in names]
     if not markers:
@@ -97,7 +102,7 @@ def _find_obstacle(steps: Sequence[Step], get_state: Callable[[str], str | None]
         return None
     number = read_value(marker)
     if not isinstance(number, int):
-        return "its payload was erased"
+        return ERASED_REASON
     instead = f'see "belay_jobs show {marker.job_id}"' if list_withdrawn(steps) else "fork it instead"
     if any(name.startswith(SHARED) for name in records):
         return f"it shares compensations with another job, so {instead}"

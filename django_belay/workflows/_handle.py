@@ -260,17 +260,17 @@ class WorkflowHandle:
         return self._cancel(Cancel(reason=reason, interrupt=interrupt), join=join)
 
     def retry_failed(
-        self, *, cancelled: bool = False, join: bool = False
+        self, *, cancelled: bool = False, confirm: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         """Retry the failed members and the dependents that were cancelled because of them.
 
         Retried members wait for their dependencies again. Explicitly cancelled members and their dependents
-        stay cancelled, unless you pass ``cancelled=True``.
+        stay cancelled, unless you pass ``cancelled=True``. See ``client.retry()`` for ``confirm``.
 
         Returns:
             A ``Controlled`` for each selected member, with dependencies first.
         """
-        return control.submit(RetryWorkflow(self.id, bool(cancelled)), list, join=join)
+        return control.submit(RetryWorkflow(self.id, bool(cancelled), bool(confirm)), list, join=join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False

@@ -45,7 +45,9 @@ def test_unfreezing_names_the_jobs(admin_client, clock, failed):
     page = act(admin_client, "unfreeze", query="state=frozen")
     assert "2 calls have no result" in page_text(page)
     assert [str(handle.id) in page.context["key_warning"] for handle in failed] == [True, True, False]
-    assert confirm(admin_client, "unfreeze", page) == ["2 jobs were unfrozen."]
+    assert (
+        "2 jobs were skipped because calls have had no result" in confirm(admin_client, "unfreeze", page)[-1]
+    )
 
 
 def test_large_selection_says_what_was_not_examined(admin_client, clock, failed, monkeypatch):

@@ -90,6 +90,11 @@ _SKIP_MESSAGES = {
         "%(count)s jobs were skipped because their payloads were erased: %(ids)s.",
         "count",
     ),
+    "unconfirmed": ngettext_lazy(
+        "%(count)s job was skipped because a call has had no result for over a day: %(ids)s.",
+        "%(count)s jobs were skipped because calls have had no result for over a day: %(ids)s.",
+        "count",
+    ),
     "no_signal": ngettext_lazy(
         "%(count)s job was skipped because it has no such signal.",
         "%(count)s jobs were skipped because they have no such signal.",
@@ -218,7 +223,7 @@ def _continue_run(model_admin: JobAdmin, request: HttpRequest, action: Action) -
         form = action.form(request.POST, request=request, jobs=jobs, is_group=run.is_group)
         if not form.is_valid():
             return model_admin.confirm(request, action, run, form)
-        run.params = dict(form.cleaned_data)
+        run.params = {"confirm": False, **form.cleaned_data}
     if action.page is not None and run.ids is not None and len(run.ids) == 1:
         return _render_result(model_admin, request, action, run)
     problem = ""

@@ -7,17 +7,29 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, Protocol, TypeAlias
 
-from django_belay.contract.actions import Action
+from django_belay.contract.actions import Action, Update
 from django_belay.contract.state import State
-from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_REASON, UNDONE_REASON
+from django_belay.records.retry_reasons import (
+    ANCESTOR_REASON,
+    ERASED_REASON,
+    HANDLER_REASON,
+    UNCONFIRMED_REASON,
+    UNDONE_REASON,
+    WAITING_REASON,
+)
 
-ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "undone", "other"]
+ReasonCode: TypeAlias = Literal[
+    "not_found", "wrong_state", "key_held", "undone", "erased", "waiting", "unconfirmed", "other"
+]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
 _REASONS: Final[dict[ReasonCode, str]] = {
     "not_found": "not found",
     "wrong_state": "state is",
     "key_held": "key held by",
     "undone": UNDONE_REASON,
+    "erased": ERASED_REASON,
+    "waiting": WAITING_REASON,
+    "unconfirmed": UNCONFIRMED_REASON,
 }
 
 
@@ -65,6 +77,13 @@ class Controlled:
     def refused(cls, job_id: int, state: State) -> Controlled:
         """Return the result for a job whose state does not allow the operation."""
         return cls(job_id=job_id, state=state, reason=f"{_REASONS['wrong_state']} {state}")
+
+    @classmethod
+    def not_updated(cls, action: Update, job_id: int, state: State) -> Controlled:
+        """Return the result for a job whose state is not in ``action.get_states()``."""
+        if state in action.states:
+            return cls(job_id=job_id, state=state, reason=WAITING_REASON)
+        return cls.refused(job_id, state)
 
     @classmethod
     def blocked(cls, job_id: int, state: State, *, holder_id: int) -> Controlled:

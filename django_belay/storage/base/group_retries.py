@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, RunStatus
 from django_belay.contract.state import is_terminal
-from django_belay.records.erasure import ERASED
 from django_belay.records.resumption import find_refusal
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.group_skips import Skip, find_skips
@@ -62,7 +61,7 @@ def can_retry(storage: Storage, action: Retry, job: Job) -> bool:
         holder = storage.find_by_unique_key(key)
         return holder.state if holder else None
 
-    if job.state not in Retry.states or job.input == ERASED:
+    if job.state not in Retry.states:
         return False
     steps = storage.get_steps(job.id)
     names = {step.name for step in steps}

@@ -10,6 +10,7 @@ from django_belay.contract.actions import Retry, Unfreeze
 from django_belay.exceptions import JobNotFound
 from django_belay.records import unfreezing
 from django_belay.records.cleanup import UNDONE
+from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import build_rerun
 from django_belay.records.resumption import find_frozen_refusal, find_handler_refusal
 from django_belay.storage.base import Controlled, NewStep
@@ -26,7 +27,7 @@ def reject_failed(storage: Storage, job_id: int, action: Retry) -> Controlled | 
         job = storage.get_job(job_id)
     except JobNotFound:
         return Controlled.missing(job_id)
-    if job.state not in Retry.states:
+    if job.state not in Retry.states or job.input == ERASED:
         return None
     reason = find_handler_refusal(action, job, storage.get_steps(job_id))
     return Controlled(job_id=job_id, state=job.state, reason=reason) if reason else None

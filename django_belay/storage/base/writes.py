@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
-from django_belay.contract.actions import Action, Cancel, Reschedule, Retry
+from django_belay.contract.actions import Action, Cancel, Reschedule, Retry, Unfreeze
 from django_belay.contract.doom import is_doomed
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import job_scope
@@ -32,6 +33,7 @@ from django_belay.records.reserved import (
 )
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, reruns
+from django_belay.storage.base.confirmations import reject_unconfirmed
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.missed_undos import list_missed_undos
 from django_belay.storage.base.sleeps import reject_sleeping
@@ -156,6 +158,7 @@ class RetryWorkflow(BaseWrite[list[Controlled]]):
     joins = False
     workflow_id: str
     cancelled: bool
+    confirm: bool = False
 
     def __str__(self) -> str:
         return f"retrying workflow {self.workflow_id!r}"
@@ -169,7 +172,7 @@ class RetryWorkflow(BaseWrite[list[Controlled]]):
             Controlled(job_id=pk, state=selected[pk], reason="depends on a member that stays cancelled")
             for pk in sorted(selected.keys() - order)
         ]
-        return control(storage, Retry(), order, now) + skipped
+        return control(storage, Retry(confirm=self.confirm), order, now) + skipped
 
     def may_start(self, address: int | str) -> bool:
         return True
@@ -348,7 +351,11 @@ def _control_rows(
     if isinstance(action, Reschedule):
         rejections = reject_sleeping(storage, job_ids, max(action.ready_at, now))
     elif isinstance(action, Retry):
-        rejections = _reject_retries(storage, action, job_ids)
+        rejections = chain(
+            reject_unconfirmed(storage, action, job_ids, now), _reject_retries(storage, action, job_ids)
+        )
+    elif isinstance(action, Unfreeze):
+        rejections = reject_unconfirmed(storage, action, job_ids, now)
     else:
         return storage.control(action, job_ids, now=now)
     results = {result.job_id: result for result in rejections}

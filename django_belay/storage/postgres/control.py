@@ -62,10 +62,12 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
 
     def _update(self, action: Update, job_id: int, now: datetime) -> Controlled:
         columns = action.get_columns()
-        params = {**columns._asdict(), **self._pin(job_id).params, "states": list(action.states)}
+        params = {**columns._asdict(), **self._pin(job_id).params, "states": list(action.get_states())}
         params |= {"ready_at_iso": columns.ready_at and iso(columns.ready_at), "now": now}
         rows = self.session.run("update_job", {**params, "is_move": columns.is_move})
         result = _to_result(job_id, rows)
+        if result.state and not result.done:
+            return Controlled.not_updated(action, job_id, result.state)
         if result.done and columns.should_notify(rows[0][1], now):
             notify.send(self.session.run, poke=self.poke, queues=[rows[0][2]], now=now)
         return result
@@ -200,7 +202,7 @@ def _find_blocked(
 
 
 def _find_refusals(transaction: Transaction, ids: list[int], action: Retry) -> dict[int, str]:
-    """Return the reason for each job whose history prevents a retry. For most jobs, this takes one query in all."""
+    """Return the reason for each job whose history prevents a retry. For most jobs, this takes two queries in all."""
 
     def read_steps(job_id: int) -> list[Step]:
         return [from_row(Step, row) for row in transaction.run("get_steps", Pin(job_id, None).params)]
@@ -211,16 +213,26 @@ def _find_refusals(transaction: Transaction, ids: list[int], action: Retry) -> d
 
     if not ids:
         return {}
-    markers: defaultdict[int, set[str]] = defaultdict(set)
+    erased = _find_erased(transaction, ids)
+    markers = defaultdict[int, set[str]](set, {job_id: set() for job_id in erased})
     for job_id, name in transaction.run("find_with_steps", {"ids": ids, "names": list(NOT_RESUMABLE)}):
         markers[job_id].add(name)
     reasons = {
         job_id: resumption.find_refusal(
-            action, job_id, names, read_steps=partial(read_steps, job_id), get_state=get_state
+            action,
+            job_id,
+            names,
+            read_steps=partial(read_steps, job_id),
+            get_state=get_state,
+            is_erased=job_id in erased,
         )
         for job_id, names in markers.items()
     }
     return {job_id: reason for job_id, reason in reasons.items() if reason}
+
+
+def _find_erased(transaction: Transaction, ids: list[int]) -> set[int]:
+    return {row[0] for row in transaction.run("find_erased", {"ids": ids})}
 
 
 def _exclude_cleanups(action: Retry, transaction: Transaction, ids: list[int]) -> None:
@@ -228,6 +240,8 @@ def _exclude_cleanups(action: Retry, transaction: Transaction, ids: list[int]) -
     locked = transaction.run("lock_with_steps", {"ids": ids, "names": [NEEDED, DECLARED, *NOT_RESUMABLE]})
     if _find_refusals(transaction, [row[0] for row in locked], action):
         raise Contended("A job began to undo its work before it could be locked. Retry the operation.")
+    if _find_erased(transaction, ids):
+        raise Contended("A job was erased before it could be locked. Retry the operation.")
 
 
 def _flag_running(

@@ -106,6 +106,7 @@ def test_operation_rejects_running_or_missing_job(store: Storage, clock: SimCloc
         ("not found", "not_found"),
         ("state is held", "wrong_state"),
         ("key held by 17", "key_held"),
+        ("the payload was erased", "erased"),
         ("queue not found", "other"),
         ("", "other"),
     ],
@@ -139,3 +140,15 @@ def test_erase_payload_replaces_result(store: Storage, clock: SimClock) -> None:
     ack_job(store, clock, job, Succeeded(b'"secret"'))
     store.control(Erase(), [job.id], now=clock.now())
     assert store.get_job(job.id).result == b'{"$erased":true}'
+
+
+def test_reschedule_that_keeps_waits_skips_an_awaiting_job(store: Storage, clock: SimClock) -> None:
+    waiting, running = add_running(store, clock, 2)
+    ack_job(store, clock, waiting, make_awaiting(waiting))
+    [ready] = add(store, clock)
+    action = Reschedule(ready_at=clock.now(), keeps_waits=True)
+
+    results = store.control(action, [waiting.id, running.id, ready], now=clock.now())
+
+    assert [result.code for result in results] == ["waiting", "wrong_state", None]
+    assert (store.get_job(waiting.id).ready_at, store.list_signals(f"job:{waiting.id}")) == (None, [])

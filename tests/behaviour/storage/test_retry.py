@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.actions import Cancel, Erase, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Snoozed, Succeeded
 from django_belay.storage.base import Applied, Controlled, Storage
@@ -161,3 +161,16 @@ def test_retry_does_not_overflow_max_attempts(
     connection.execute("UPDATE belay_jobs SET attempt = 2147483647 WHERE id = %s", (ids[0],))
     store.control(Retry(), ids, now=clock.now())
     assert get_states(store, ids) == ["ready", "ready"]
+
+
+@pytest.mark.parametrize(
+    "action", [Retry(), Retry(force=True), Retry(tokens=5)], ids=["group", "id", "budget"]
+)
+def test_erased_job_is_not_retried(store: Storage, clock: SimClock, action: Retry) -> None:
+    erased, other = add(store, clock, 2)
+    store.control(Cancel(reason="enough"), [erased, other], now=clock.now())
+    store.control(Erase(), [erased], now=clock.now())
+
+    results = store.control(action, [erased, other], now=clock.now())
+
+    assert [(result.code, result.state) for result in results] == [("erased", "cancelled"), (None, "ready")]

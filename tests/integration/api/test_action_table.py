@@ -25,7 +25,7 @@ pytestmark = [
 
 ARGUMENTS: dict[str, dict[str, Any]] = {"reschedule": {"at": timedelta(0)}, "move": {"priority": 1}}
 FLAGS = {"reschedule": ["--at=now"], "move": ["--to-priority=1"]}
-FORM_DATA = {"reason": "", "queue": None, "priority": 1}
+FORM_DATA = {"confirm": False, "reason": "", "queue": None, "priority": 1}
 COMMAND_NAMES = {"erase_payload": "erase"}
 ADMIN_NAMES = {"erase_payload": "erase", "reschedule": "run_now"}
 

@@ -98,20 +98,18 @@ def test_age_is_that_of_the_first_attempt_not_of_the_job(clock):
 
 @pytest.mark.parametrize("by_id", [True, False])
 @pytest.mark.parametrize("action", ["retry", "unfreeze"])
-def test_action_warns_and_still_runs(clock, action, by_id):
+def test_action_skips_a_job_with_an_old_call(clock, action, by_id):
     old = start(lambda ctx: charge())
     clock.advance(LATE)
     new = start(lambda ctx: charge())
     if action == "unfreeze":
         for handle in old, new:
-            handle.retry()
+            handle.retry(confirm=True)
             handle.freeze()
     selection = (old.id, new.id) if by_id else ("--kind", "programs.main")
-    for options in ("--dry-run",), ():
-        output, warnings = run(action, *selection, *options, "--format", "json")
-        assert json.loads(output)["done"] == 2
-        assert f"old: charge#1 in job {old.id}. {WARNING}" in warnings
-    assert run(action, *selection)[1].count(WARNING) == 0  # They are skipped now.
+    assert f"old: charge#1 in job {old.id}. {WARNING}" in run(action, *selection, "--dry-run")[1]
+    assert json.loads(run(action, *selection, "--format", "json")[0])["done"] == 1
+    assert [handle.refresh().state == "ready" for handle in (old, new)] == [False, True]
 
 
 def test_retry_warns_about_children_only_if_it_includes_them(clock):
@@ -119,7 +117,7 @@ def test_retry_warns_about_children_only_if_it_includes_them(clock):
     [child] = client.list_jobs(parent_id=handle.id)
     clock.advance(LATE)
     assert WARNING not in run("retry", handle.id, "--dry-run")[1]
-    assert f"charge#1 in job {child.id}" in run("retry", handle.id, "--children")[1]
+    assert f"charge#1 in job {child.id}" in run("retry", handle.id, "--children", "--dry-run")[1]
 
 
 def test_jobs_share_their_queries(clock):

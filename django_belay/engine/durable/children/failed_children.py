@@ -100,7 +100,7 @@ def _retry(job_run: DurableRun, job_id: int) -> None:
         force = unfreezing.get_handler_step(child.errors) is not None or legacy.may_force_child(
             storage.find_step(child.id, UNDONE)
         )
-        [result] = writes.control(storage, Retry(force=force), [child.id], now)
+        [result] = writes.control(storage, Retry(force=force, confirm=True), [child.id], now)
         if result.state == "failed":
             message = "Job %s (%s) was unfrozen, but could not retry its child job %s: %s"
             worker_log.warning(

@@ -24,6 +24,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records import cancel_requests, resumption
+from django_belay.records.erasure import ERASED
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.reserved import (
     FORCED_TIMEOUT,
@@ -83,6 +84,8 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
+        elif isinstance(action, Update) and row["state"] not in action.get_states():
+            results[job_id] = Controlled.not_updated(action, job_id, row["state"])
         elif isinstance(action, Retry) and (reason := _find_refusal(txn, job_id, action)):
             results[job_id] = Controlled(job_id=job_id, state=row["state"], reason=reason)
         elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
@@ -181,8 +184,10 @@ def _find_refusal(txn: Transaction, job_id: int, action: Retry) -> str | None:
         pk = txn.indexes.find_retained_key(key)
         return txn.get_state(pk) if pk else None
 
-    names = txn.memory.get_step_keys(job_id)
-    return resumption.find_refusal(action, job_id, names, read_steps=read_steps, get_state=get_state)
+    names, is_erased = txn.memory.get_step_keys(job_id), txn.get(job_id)["input"] == ERASED
+    return resumption.find_refusal(
+        action, job_id, names, read_steps=read_steps, get_state=get_state, is_erased=is_erased
+    )
 
 
 def _take_key(txn: Transaction, row: Row) -> int | None:

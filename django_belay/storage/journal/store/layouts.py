@@ -23,16 +23,16 @@ ENCODED_FIELDS: Final = {
     "Enqueue": "jobs workflow_id history is_key_optional ids + replaces",
     "PutSignal": "target name payload",
     "RecordStep": "job_id step ancestor_ids",
-    "RetryWorkflow": "workflow_id cancelled",
+    "RetryWorkflow": "workflow_id cancelled + confirm",
     "Send": "target start message_id payload is_keyed",
     "Cancel": "reason tree + interrupt",
     "Dismiss": "",
     "Erase": "",
     "Freeze": "",
     "Move": "queue priority",
-    "Reschedule": "ready_at",
-    "Retry": "usd_micros tokens include_children + force after_compensations",
-    "Unfreeze": "",
+    "Reschedule": "ready_at + keeps_waits",
+    "Retry": "usd_micros tokens include_children + force after_compensations confirm",
+    "Unfreeze": "+ confirm",
     "NewJob": (
         "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name "
         "wf_deps wf_ignore cron_name cron_slot unique_key unique_mode parent_id budget_usd_micros "

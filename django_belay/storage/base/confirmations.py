@@ -1,0 +1,99 @@
+"""Find the jobs that may be resumed only with ``confirm``, because they could pay twice. See ``records.old_keys``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from django_belay.contract.actions import Retry, Unfreeze
+from django_belay.contract.job import Job, Step
+from django_belay.records import unfreezing
+from django_belay.records.erasure import ERASED
+from django_belay.records.messages import get_first_id
+from django_belay.records.old_keys import KEY_LIFETIME, list_old_calls
+from django_belay.records.reserved import CHILD_FAILURES, SPAWN
+from django_belay.records.resumption import find_frozen_refusal
+from django_belay.records.retry_reasons import describe_unconfirmed
+from django_belay.records.step_history import read_value
+from django_belay.storage.base import Controlled, JobFilter
+from django_belay.storage.base.group_retries import can_retry
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
+
+#: The number of jobs in one read.
+BATCH: Final = 500
+
+
+def reject_unconfirmed(
+    storage: Storage, action: Retry | Unfreeze, job_ids: Sequence[int], now: datetime
+) -> Iterator[Controlled]:
+    """Yield a result for each job that the action would resume if only it had ``confirm``. This changes nothing."""
+    for start in range(0, 0 if action.confirm else len(job_ids), BATCH):
+        jobs = storage.list_jobs(JobFilter(ids=job_ids[start : start + BATCH]), limit=BATCH)
+        jobs = [job for job in jobs if _resumes(action, job) or _has_budget(action)]
+        for job, steps in _read_old(storage, jobs, now):
+            calls = [(job.id, call) for call in list_old_calls(steps, now) if _resumes(action, job)]
+            if _resumes_children(action, job):
+                calls += _iter_child_calls(storage, job, steps, now)
+            if calls and not _has_other_refusal(storage, action, job):
+                yield Controlled(job_id=job.id, state=job.state, reason=describe_unconfirmed(job.id, calls))
+
+
+def _resumes(action: Retry | Unfreeze, job: Job) -> bool:
+    if job.state in action.states:
+        return True
+    return isinstance(action, Retry) and action.force and unfreezing.is_frozen_by_handler(job)
+
+
+def _has_budget(action: Retry | Unfreeze) -> bool:
+    return isinstance(action, Retry) and action.has_budget
+
+
+def _resumes_children(action: Retry | Unfreeze, job: Job) -> bool:
+    """Return whether new limits, or the job's next run, may retry its failed child jobs. See ``records.unfreezing``."""
+    if _has_budget(action) or unfreezing.get_handler_step(job.errors):
+        return True
+    return unfreezing.has_accident(job) or unfreezing.has_mismatch(job)
+
+
+def _has_other_refusal(storage: Storage, action: Retry | Unfreeze, job: Job) -> bool:
+    """Return whether the job would be refused even with ``confirm``, so that asking for it would mislead."""
+    if isinstance(action, Unfreeze):
+        return False
+    if job.state in Retry.states:
+        return not can_retry(storage, action, job)
+    return job.state == "paused" and find_frozen_refusal(job, storage.get_steps(job.id)) is not None
+
+
+def _read_old(storage: Storage, jobs: Sequence[Job], now: datetime) -> list[tuple[Job, list[Step]]]:
+    """Return the jobs that are old enough to have an old key, with their histories."""
+    old = [
+        job
+        for job in jobs
+        if job.inserted_at and now - job.inserted_at > KEY_LIFETIME and job.input != ERASED
+    ]
+    histories = storage.get_outlines([job.id for job in old]) if old else {}
+    return [(job, histories.get(job.id, [])) for job in old]
+
+
+def _iter_child_calls(
+    storage: Storage, parent: Job, steps: Sequence[Step], now: datetime
+) -> Iterator[tuple[int, str]]:
+    """Yield the old calls of a job's failed descendants, except those whose failure their parent has acted on."""
+    if not any(step.name.startswith(SPAWN) for step in steps):
+        return
+    handled = {
+        one["job_id"] for step in steps if step.name.startswith(CHILD_FAILURES) for one in read_value(step)
+    }
+    before_id = None
+    while page := storage.list_jobs(
+        JobFilter(parent_id=parent.id, states=("failed",), before_id=before_id), limit=BATCH
+    ):
+        before_id = page[-1].id
+        for child, history in _read_old(
+            storage, [job for job in page if get_first_id(job) not in handled], now
+        ):
+            yield from ((child.id, call) for call in list_old_calls(history, now))
+            yield from _iter_child_calls(storage, child, history, now)

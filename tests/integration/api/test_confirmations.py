@@ -1,0 +1,92 @@
+"""Resuming a call that has had no answer for over a day needs ``confirm``, because it could pay twice."""
+
+from datetime import timedelta
+
+import pytest
+
+from django_belay import Workflow, client, step
+from django_belay.testing import drain
+from tests.integration.api import programs
+from tests.integration.api.programs import do, done
+from tests.integration.commands.advice_helpers import start
+from tests.integration.commands.old_keys_helpers import LATE, charge, payment
+
+clock = programs.clock
+
+
+@step
+def release():
+    pass
+
+
+@step(undo=release)
+def reserve():
+    pass
+
+
+def fail():
+    return start(lambda ctx: charge())
+
+
+def freeze():
+    return start(lambda ctx: [reserve(), charge()])
+
+
+def fail_in_workflow():
+    workflow = Workflow()
+    workflow.add("pay", payment)
+    handle = workflow.enqueue()
+    drain()
+    return handle
+
+
+WAYS = {
+    "handle.retry": (fail, lambda handle, **options: handle.retry(**options)),
+    "client.retry": (fail, lambda handle, **options: client.retry(handle.id, **options)),
+    "handle.unfreeze": (freeze, lambda handle, **options: handle.unfreeze(**options)),
+    "client.unfreeze": (freeze, lambda handle, **options: client.unfreeze(handle.id, **options)),
+    "workflow": (fail_in_workflow, lambda handle, **options: handle.retry_failed(**options)[0]),
+}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("stop", "resume"), WAYS.values(), ids=WAYS)
+def test_old_call_is_repeated_only_with_confirm(clock, stop, resume):
+    handle = stop()
+    clock.advance(LATE)
+    done.clear()
+    result = resume(handle)
+    drain()
+    assert (result.code, done) == ("unconfirmed", [])
+    assert "('charge#" in result.reason
+    assert resume(handle, confirm=True).done
+    drain()
+    assert done
+
+
+@pytest.mark.parametrize(
+    ("main", "hours"),
+    [(lambda ctx: charge(), 23), (lambda ctx: [charge(True), do("ship", flaky=True)], 25)],
+    ids=["recent", "answered"],
+)
+def test_other_calls_need_no_confirmation(clock, main, hours):
+    handle = start(main)
+    clock.advance(timedelta(hours=hours))
+    assert handle.retry().done
+
+
+def test_unfreezing_counts_the_child_job_that_it_would_retry(clock):
+    handle = start(lambda ctx: [reserve(), ctx.call(payment)])
+    [child] = client.list_jobs(parent_id=handle.id)
+    clock.advance(LATE)
+    assert f"('charge#1' in job {child.id})" in handle.unfreeze().reason
+    done.clear()
+    assert handle.unfreeze(confirm=True).done
+    drain()
+    assert done
+
+
+def test_job_that_cannot_be_retried_is_not_told_to_confirm(clock):
+    handle = start(lambda ctx: [reserve(), charge()], give_up_on=TimeoutError)
+    clock.advance(LATE)
+    assert handle.retry().code == "undone"
