@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import timedelta
 from decimal import Decimal
 from typing import Final, Self
@@ -31,6 +32,12 @@ class DisplayCount(int):
         instance = super().__new__(cls, count)
         instance.has_more = has_more
         return instance
+
+    @classmethod
+    def add_up(cls, counts: Iterable[DisplayCount]) -> Self:
+        """Return the sum, which is a lower bound if any of the counts is."""
+        parts = list(counts)
+        return cls(sum(parts), has_more=any(part.has_more for part in parts))
 
     def __str__(self) -> str:
         return f"{format_number(int(self))}+" if self.has_more else format_number(int(self))

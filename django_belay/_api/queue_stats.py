@@ -23,11 +23,15 @@ def add_unwoken_jobs(stats: Sequence[QueueStats], storage: Storage, now: datetim
     unwoken = storage.count_unwoken_jobs(get_signatures(rates), now=now) if rates else []
     for queue, state, count, since in unwoken:
         one = by_queue.get(queue) or QueueStats(queue=queue)
+        waiting, stopped_at = one.scheduled if state == "ready" else one.awaiting, one.stopped_at
+        if stopped_at is not None and waiting >= stopped_at:  # What remains is still a lower bound.
+            stopped_at = max(min(stopped_at, waiting - count), 0)
         by_queue[queue] = replace(
             one,
             ready=one.ready + count,
             scheduled=max(one.scheduled - count, 0) if state == "ready" else one.scheduled,
             awaiting=max(one.awaiting - count, 0) if state == "awaiting" else one.awaiting,
             oldest_ready_at=min(since, one.oldest_ready_at or since),
+            stopped_at=stopped_at,
         )
     return list(by_queue.values())

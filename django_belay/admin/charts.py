@@ -144,10 +144,13 @@ def _counter(name: str) -> Callable[[Counts], int]:
     return lambda counts: counts.get(name, 0)
 
 
+def _count_attempts(counts: Counts) -> int:
+    return sum(counts.get(outcome, 0) for outcome in ("succeeded", "retried", "failed", "frozen"))
+
+
 def _failure_rate(counts: Counts) -> float | None:
-    failures = counts.get("retried", 0) + counts.get("failed", 0)
-    attempts = failures + counts.get("succeeded", 0)
-    return 100 * failures / attempts if attempts else None
+    attempts = _count_attempts(counts)
+    return 100 * (attempts - counts.get("succeeded", 0)) / attempts if attempts else None
 
 
 def _format_percent(value: float) -> str:
@@ -168,6 +171,7 @@ def _format_micros(micros: float) -> str:
 SUCCEEDED: Final = Measure(gettext_lazy("Succeeded"), _counter("succeeded"), format_number)
 RETRIED: Final = Measure(gettext_lazy("Retried"), _counter("retried"), format_number, "wait")
 FAILED: Final = Measure(gettext_lazy("Failed"), _counter("failed"), format_number, "bad")
+FROZEN: Final = Measure(gettext_lazy("Frozen"), _counter("frozen"), format_number, "still")
 FAILURE_RATE: Final = Measure(gettext_lazy("Failure rate"), _failure_rate, _format_percent, "bad")
 WAIT_P50: Final = Measure(gettext_lazy("Wait p50"), partial(WAIT_TIME.percentile, percent=50), _format_time)
 WAIT_P95: Final = Measure(
@@ -180,10 +184,8 @@ RUN_P95: Final = Measure(
 SPEND: Final = Measure(gettext_lazy("Spend"), _counter("usd_micros"), _format_micros)
 TOKENS: Final = Measure(gettext_lazy("Tokens"), _counter("tokens"), format_number)
 
-#: The columns of the page's tables.
-MEASURES: Final = (
-    SUCCEEDED, RETRIED, FAILED, FAILURE_RATE, WAIT_P50, WAIT_P95, RUN_P50, RUN_P95, SPEND, TOKENS,
-)  # fmt: skip
+#: The columns of the page's tables that follow the outcomes.
+MEASURES: Final = (FAILURE_RATE, WAIT_P50, WAIT_P95, RUN_P50, RUN_P95, SPEND, TOKENS)
 
 
 def _build_chart(
@@ -331,6 +333,8 @@ def _get_context(selection: Selection) -> dict[str, Any]:
     selected = {
         key: item for key, item in series.items() if queue in (None, key[0]) and kind in (None, key[1])
     }
+    outcomes = [SUCCEEDED, RETRIED, FAILED, *([FROZEN] if total.get("frozen") else [])]
+    columns = [*outcomes, *MEASURES]
     return {
         "selection": selection,
         "period_name": PERIODS[selection.period],
@@ -342,15 +346,18 @@ def _get_context(selection: Selection) -> dict[str, Any]:
         "time_zone": timezone.get_current_timezone_name(),
         "spend_today": SPEND.display(today),
         "spend_yesterday": link(SPEND.display(yesterday), selection.url(period="yesterday")),
-        "charts": _build_charts(slots, counts, total) if total else [],
-        "columns": [measure.label for measure in MEASURES],
+        "charts": _build_charts(slots, counts, total, outcomes) if total else [],
+        "columns": [measure.label for measure in columns],
         "breakdowns": [
-            _break_down(selected, "queue", _("By queue"), _("Queue"), selection),
-            _break_down(selected, "kind", _("By kind"), _("Kind"), selection),
+            _break_down(selected, "queue", _("By queue"), _("Queue"), selection, columns),
+            _break_down(selected, "kind", _("By kind"), _("Kind"), selection, columns),
         ],
         "slot_rows": [
-            _row(_("Total"), total),
-            *(_row(label, slot) for label, slot in zip(slots.labels[::-1], counts[::-1], strict=True)),
+            _row(_("Total"), total, columns),
+            *(
+                _row(label, slot, columns)
+                for label, slot in zip(slots.labels[::-1], counts[::-1], strict=True)
+            ),
         ],
     }
 
@@ -359,12 +366,14 @@ def _get_choices(current: str | None, names: Iterable[str]) -> list[tuple[str, s
     return [(name, sanitize(name)) for name in sorted({*names, current or ""}) if name]
 
 
-def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list[dict[str, Any]]:
+def _build_charts(
+    slots: Slots, counts: Sequence[Counts], total: Counts, outcomes: Sequence[Measure]
+) -> list[dict[str, Any]]:
     chart = partial(_build_chart, slots, counts, total)
     unit = {"per_unit": slots.unit}
     charts = [
         # Translators: The placeholder is "per minute", "per hour" or "per day".
-        chart(_("Throughput (attempts %(per_unit)s)") % unit, SUCCEEDED, RETRIED, FAILED),
+        chart(_("Throughput (attempts %(per_unit)s)") % unit, *outcomes),
         chart(_("Failure rate"), FAILURE_RATE, steps=PERCENT_STEPS, has_lines=True),
         chart(_("Wait time"), WAIT_P50, WAIT_P95, steps=TIME_STEPS, has_lines=True),
         chart(_("Run time"), RUN_P50, RUN_P95, steps=TIME_STEPS, has_lines=True),
@@ -376,7 +385,12 @@ def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list
 
 
 def _break_down(
-    series: Mapping[tuple[str, str], Counts], parameter: str, title: str, heading: str, selection: Selection
+    series: Mapping[tuple[str, str], Counts],
+    parameter: str,
+    title: str,
+    heading: str,
+    selection: Selection,
+    columns: Sequence[Measure],
 ) -> dict[str, Any]:
     """Return a table with one row per queue or kind, ordered by spend and then by attempts."""
     groups: defaultdict[str, list[Counts]] = defaultdict(list)
@@ -385,16 +399,17 @@ def _break_down(
     totals = {name: add_up(items) for name, items in groups.items()}
 
     def rank(name: str) -> tuple[int, int, str]:
-        counts = totals[name]
-        attempts = sum(counts.get(outcome, 0) for outcome in ("succeeded", "retried", "failed"))
-        return -counts.get("usd_micros", 0), -attempts, name
+        return -totals[name].get("usd_micros", 0), -_count_attempts(totals[name]), name
 
     names = sorted(totals, key=rank)
-    rows = [_row(link(name, selection.url(**{parameter: name})), totals[name]) for name in names[:MAX_ROWS]]
+    rows = [
+        _row(link(name, selection.url(**{parameter: name})), totals[name], columns)
+        for name in names[:MAX_ROWS]
+    ]
     if others := names[MAX_ROWS:]:
-        rows.append(_row(_("All others"), add_up(totals[name] for name in others)))
+        rows.append(_row(_("All others"), add_up(totals[name] for name in others), columns))
     return {"title": title, "heading": heading, "rows": rows}
 
 
-def _row(name: str, counts: Counts) -> tuple[str, list[str]]:
-    return name, [measure.display(counts) for measure in MEASURES]
+def _row(name: str, counts: Counts, columns: Sequence[Measure]) -> tuple[str, list[str]]:
+    return name, [measure.display(counts) for measure in columns]

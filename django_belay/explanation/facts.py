@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import datetime
 from functools import cached_property, reduce
+from heapq import nsmallest
 from operator import or_
 from typing import Any, Final
 
@@ -56,7 +57,7 @@ from django_belay.storage.base import Storage
 from .errors import MISMATCHES, has_error
 from .handled_errors import read_handled_error, read_steps
 from .requests import read_requests, unanswered_requests
-from .states import count_unfinished, read_most_urgent, split_ready, with_display_state
+from .states import count_unfinished, get_urgency, read_most_urgent, split_ready, with_display_state
 from .timers import Delay
 from .waits import MAX_LISTED, MAX_NAME_LOOKUPS, Waits
 
@@ -345,17 +346,30 @@ class JobFacts:
         return [name for name, state in self._dependency_states.items() if state is None]
 
     def count_unfinished_dependencies(self) -> int:
+        states = self._dependency_states.values()
         if len(self.job.wf_deps or ()) > MAX_NAME_LOOKUPS:
-            return int(self._dependencies.incomplete().count())
-        return sum(state in INCOMPLETE for state in self._dependency_states.values())
+            states = self.unmet_dependencies.values()
+        return sum(state in INCOMPLETE for state in states)
+
+    @cached_property
+    def unmet_dependencies(self) -> Mapping[int, str]:
+        """The state of each of a held job's dependencies that has not succeeded, by ID."""
+        if not self._dependency_states:
+            return {}
+        names = set(self.job.wf_deps)
+        members = self.jobs.in_workflow(self.job.workflow_id).exclude(state="succeeded").order_by()
+        if len(names) <= MAX_NAME_LOOKUPS:
+            members = members.filter(wf_name__in=names)
+        return {
+            pk: state for pk, name, state in members.values_list("pk", "wf_name", "state") if name in names
+        }
 
     @cached_property
     def pending_dependencies(self) -> Sequence[Job]:
-        """A held job's dependencies that have not succeeded, most urgent first."""
-        if not self._dependency_states:
-            return []
-        unmet = self._dependencies.exclude(state="succeeded")
-        return read_most_urgent(unmet, ("id", "kind", "state", "wf_name"), MAX_LISTED)
+        """The most urgent of ``unmet_dependencies``."""
+        unmet = self.unmet_dependencies
+        ids = nsmallest(MAX_LISTED, unmet, key=lambda pk: (get_urgency(unmet[pk]), pk))
+        return read_most_urgent(self.jobs.filter(pk__in=ids), ("id", "kind", "state", "wf_name"), MAX_LISTED)
 
     @cached_property
     def turn_holder_id(self) -> int | None:
@@ -395,13 +409,6 @@ class JobFacts:
     @property
     def _dependency_states(self) -> Mapping[str, str | None]:
         return self._waits.dependencies.get(self.job.pk, {})
-
-    @property
-    def _dependencies(self) -> Any:
-        """The job's dependencies or, if it has too many to look up by name, all other members of its workflow."""
-        members = self.jobs.in_workflow(self.job.workflow_id).exclude(pk=self.job.pk)
-        names = self.job.wf_deps
-        return members.filter(wf_name__in=names) if len(names) <= MAX_NAME_LOOKUPS else members
 
     @property
     def _steps(self) -> Any:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_belay import conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.formatting import DisplayCount
 from django_belay._api.queue_stats import add_unwoken_jobs
 from django_belay._api.timezones import to_utc
 from django_belay.contract.job import JSON, Signal
@@ -18,7 +19,7 @@ from django_belay.db import storage_for_client
 from django_belay.engine.processes.liveness import GONE_AFTER, WorkerStatus, get_worker_status, hash_kind
 from django_belay.engine.supervisor.scheduler import find_missed_slots
 from django_belay.engine.worker.slots import share_slots
-from django_belay.failures import count_retrying, stored_jobs
+from django_belay.failures import MAX_RETRYING, count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.frozen_jobs import MismatchGroup, find_mismatch_groups
@@ -80,6 +81,7 @@ class QueueMetrics:
 
     Attributes:
         retrying: The number of scheduled jobs that wait for a retry.
+        has_more_retrying: Whether only some of those were counted.
         slots: The slots that it occupies or could take in active workers, or ``None`` if none serves it.
         rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
     """
@@ -88,8 +90,22 @@ class QueueMetrics:
     stats: QueueStats
     info: QueueInfo
     retrying: int = 0
+    has_more_retrying: bool = False
     slots: int | None = None
     rate_spent: int = 0
+
+    def count(self, state: str) -> DisplayCount:
+        """Return the number of jobs in a state of ``stats``, or ``retrying``. Those don't count as ``scheduled``."""
+        if state == "retrying":
+            return DisplayCount(self.retrying, has_more=self.has_more_retrying)
+        count: int = getattr(self.stats, state)
+        stopped_at = self.stats.stopped_at
+        has_more = stopped_at is not None and count >= stopped_at and state != "running"
+        if state != "scheduled":
+            return DisplayCount(count, has_more=has_more)
+        if self.has_more_retrying:  # Any of the others may be retrying too.
+            return DisplayCount(0, has_more=True)
+        return DisplayCount(max(count - self.retrying, 0), has_more=has_more)
 
     @property
     def is_idle(self) -> bool:
@@ -217,12 +233,14 @@ def read_queues(workers: Sequence[Worker], counts: Sequence[QueueStats], now: da
             for name, limit in worker.limits.items():
                 room = worker.running.get(name, 0) + worker.unused
                 slots[name] = slots.get(name, 0) + min(limit, room)
+    is_partial = retrying.total() >= MAX_RETRYING
     return [
         QueueMetrics(
             name=name,
             stats=stats.get(name) or QueueStats(queue=name),
             info=infos.get(name) or QueueInfo(name=name),
             retrying=retrying[name],
+            has_more_retrying=is_partial and name in stats and stats[name].scheduled > 0,
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )

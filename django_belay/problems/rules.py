@@ -104,14 +104,16 @@ def _has_workers(metrics: Metrics, *statuses: str) -> bool:
 
 
 def _workers(metrics: Metrics) -> Iterator[Problem]:
-    ready = sum(queue.stats.ready for queue in metrics.queues if not _is_left_to_elixir(queue, metrics))
+    ready = DisplayCount.add_up(
+        queue.count("ready") for queue in metrics.queues if not _is_left_to_elixir(queue, metrics)
+    )
     if ready and not _has_workers(metrics, "working", "stuck"):
         text = ngettext(
             "%(count)s job is due, but no workers are running. Start one with manage.py belay_worker.",
             "%(count)s jobs are due, but no workers are running. Start one with manage.py belay_worker.",
             ready,
         )
-        yield Problem("no-workers", "error", text % {"count": format_number(ready)}, (_due_jobs_link(),))
+        yield Problem("no-workers", "error", text % {"count": ready}, (_due_jobs_link(),))
     for worker in metrics.workers:
         if worker.status == "stuck":
             yield _stuck(worker, metrics)
@@ -387,7 +389,7 @@ def _waiting(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
         return
     message = text % {
         "queue": _name(queue.name),
-        "count": format_number(queue.stats.ready),
+        "count": queue.count("ready"),
         "duration": format_duration(waited),
     }
     links = (_due_jobs_link(queue=queue.name), _queue_link(queue))

@@ -1,6 +1,6 @@
-"""Recent job outcomes and spending, for the admin overview.
+"""Recent job outcomes, for the admin overview.
 
-Each query reads a limited number of the newest rows, so a result may cover less time than was requested.
+The query reads a limited number of the newest rows, so a result may cover less time than was requested.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from django_belay.storage.journal.store.timestamps import floor_ms
 
 #: The maximum number of finished jobs to read per outcome, which takes about 30 ms on PostgreSQL.
 MAX_OUTCOMES: Final = 10_000
-MAX_STEPS: Final = 20_000
-MAX_SPENDER_STEPS: Final = 2_000
 SLOTS: Final = 30
 
 
@@ -49,46 +47,6 @@ def recent_outcomes(*, now: datetime, within: timedelta) -> RecentOutcomes:
         queues[queue].succeeded[slot] += succeeded
         queues[queue].failed[slot] += failed
     return RecentOutcomes(queues=queues, covered=timedelta(seconds=rows[0][4]) if rows else within)
-
-
-@dataclass(slots=True, kw_only=True, frozen=True)
-class Spend:
-    """The cost of steps per hour, oldest first.
-
-    ``covered`` is shorter than the requested period if the row limit was reached.
-    """
-
-    usd_micros: list[int]
-    tokens: list[int]
-    covered: timedelta
-
-
-def recent_spend(*, now: datetime, hours: int) -> Spend:
-    """Return the hourly cost of the steps recorded in the last ``hours`` hours."""
-    since = now - timedelta(hours=hours)
-    rows = _run("recent_spend", now=now, since=since, most=MAX_STEPS, slot_s=3600)
-    usd_micros, tokens = [0] * hours, [0] * hours
-    for slot, usd, count, _, _ in rows:
-        usd_micros[min(slot, hours - 1)] += int(usd)
-        tokens[min(slot, hours - 1)] += int(count)
-    is_complete = sum(row[3] for row in rows) < MAX_STEPS
-    covered = timedelta(hours=hours) if is_complete else timedelta(seconds=max(row[4] for row in rows))
-    return Spend(usd_micros=usd_micros, tokens=tokens, covered=covered)
-
-
-@dataclass(slots=True, frozen=True)
-class Spender:
-    """A job kind and the total cost of its recent steps."""
-
-    kind: str
-    usd_micros: int
-    tokens: int
-
-
-def recent_spenders(*, now: datetime, within: timedelta, kinds: int = 3) -> list[Spender]:
-    """Return the job kinds whose recent steps cost the most, most expensive first."""
-    rows = _run("recent_spenders", now=now, since=now - within, most=MAX_SPENDER_STEPS, kinds=kinds)
-    return [Spender(kind, int(usd), int(tokens)) for kind, usd, tokens in rows]
 
 
 def _run(name: str, **params: Any) -> list[tuple[Any, ...]]:

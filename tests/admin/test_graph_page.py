@@ -15,6 +15,7 @@ from django_belay import client as belay
 from django_belay.admin.graph import members
 from django_belay.contract.outcome import Failed
 from django_belay.testing import drain
+from tests.admin.helpers import insert
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import run
 
@@ -112,6 +113,35 @@ def test_oversized_graph_is_summarized(
     assert re.search(r'1 <span class="belay-state belay-failed">.*39 <span', page)
     first_row = page.partition("<tbody>")[2].partition("</tr>")[0]
     assert "belay-failed" in first_row
+    assert "</bdi> and 35 more" in page
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "summary"),
+    [
+        ("MAX_DEPTH", 1, "Showing 3 of 3+ jobs"),
+        ("MAX_NODES", 2, "Showing 2 of 3+ jobs"),
+        ("MAX_DEPTH", 2, None),
+    ],
+)
+def test_tree_says_that_it_has_not_counted_some_descendants(
+    admin_client: Client, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, summary: str | None
+) -> None:
+    monkeypatch.setattr(members, limit, value)
+    root = insert()
+    insert(parent_id=root)
+    insert(parent_id=insert(parent_id=root))
+    page = admin_client.get(reverse("admin:belay_job_tree", args=[root])).content.decode()
+    assert ("Some descendants are not counted" in page) == bool(summary)
+    assert (summary or "Jobs in the diagram") in page
+
+
+def test_diagram_belongs_to_the_tab_of_its_list(admin_client: Client) -> None:
+    job_id = insert(workflow_id="w")
+    tree = admin_client.get(reverse("admin:belay_job_tree", args=[job_id])).content.decode()
+    for page, tab in (workflow(admin_client, "w"), "Workflows"), (tree, "Jobs"):
+        tabs = page.partition('class="belay-nav"')[2].partition("</nav>")[0]
+        assert re.findall(r'aria-current="\w+">(\w+)', tabs) == [tab]
 
 
 def test_tree_shows_parent_and_children(admin_client: Client) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from datetime import UTC, datetime, timedelta
 from html import unescape
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.db import connection
@@ -14,14 +16,17 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_belay import conf, queues
+from django_belay._api.queue_stats import add_unwoken_jobs
 from django_belay.client import stats
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
-from django_belay.storage.base import CronRow
+from django_belay.problems import metrics
+from django_belay.storage.base import CronRow, QueueStats
 from django_belay.testing import drain
+from tests.admin.helpers import page_text
 from tests.admin.overview_helpers import send_heartbeat
 from tests.app import jobs
 from tests.integration.manual_worker import claim, run, storage
@@ -94,6 +99,57 @@ def test_only_jobs_that_are_not_due_share_the_lower_limit(
     counts = (row["Scheduled"].replace(",", ""), row["Ready"].replace(",", ""))
     assert counts == (("1001", "1001") if conf.get().journal else ("1000+", "1001+"))
     assert [(row.scheduled, row.ready, row.stopped_at) for row in stats()] == [(1_001, 1_001, None)]
+
+
+@pytest.mark.parametrize(
+    ("stats", "retrying", "is_partial", "expected"),
+    [
+        ({"scheduled": 5}, 2, False, ("3", "2")),
+        ({"scheduled": 5, "stopped_at": 5}, 9, False, ("0+", "9")),
+        ({"scheduled": 5}, 2, True, ("0+", "2+")),
+    ],
+)
+def test_partial_counts_of_delayed_jobs_say_so(
+    viewer: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    stats: Any,
+    retrying: int,
+    is_partial: bool,
+    expected: Any,
+) -> None:
+    monkeypatch.setattr(metrics, "_count_jobs", lambda *args: [QueueStats(queue="default", **stats)])
+    monkeypatch.setattr(metrics, "count_retrying", lambda: Counter(default=retrying))
+    monkeypatch.setattr(metrics, "MAX_RETRYING", retrying + (not is_partial))
+    row = get_table(viewer, "queues")["default"]
+    assert (row["Scheduled"], row["Retrying"]) == expected
+
+
+def test_problems_say_that_a_count_is_partial(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queues.pause("default")
+    monkeypatch.setattr(
+        metrics, "_count_jobs", lambda *args: [QueueStats(queue="default", ready=5, stopped_at=5)]
+    )
+    text = page_text(viewer.get(reverse("admin:belay_overview")))
+    assert "5+ jobs are due, but no workers" in text
+    assert "is paused and has 5+ jobs due" in text
+
+
+def test_count_is_still_partial_without_the_jobs_that_a_rate_limit_has_room_for(settings: Any) -> None:
+    settings.BELAY = {**settings.BELAY, "RATES": {"api": "1/s"}}
+    now, store = datetime.now(UTC), mock.Mock()
+    store.count_unwoken_jobs.return_value = [("q", "ready", 2, now)]
+    [stats] = add_unwoken_jobs([QueueStats(queue="q", scheduled=9, stopped_at=9)], store, now)
+    queue = metrics.QueueMetrics(name="q", stats=stats, info=queues.QueueInfo(name="q"))
+    assert [str(queue.count(state)) for state in ("ready", "scheduled")] == ["2", "7+"]
+
+
+@pytest.mark.postgres
+def test_costs_are_unavailable_without_the_history(viewer: Client) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE belay_x_rollups")
+    text = page_text(viewer.get(reverse("admin:belay_overview")))
+    assert "History is unavailable. The table belay_x_rollups is missing." in text
+    assert "No costs" not in text
 
 
 def test_failure_rate_is_shown(viewer: Client) -> None:

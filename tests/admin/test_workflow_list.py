@@ -19,7 +19,7 @@ from django_belay import Batch, Workflow, approvals, client, job, queues, step
 from django_belay.admin import JobAdmin, WorkflowListAdmin
 from django_belay.admin.workflow_list import query
 from django_belay.contract.job import NewJob
-from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.explanation import timers
 from django_belay.explanation.waits import MAX_NAME_LOOKUPS
 from django_belay.inspection.waiting import wait_for_index
@@ -131,6 +131,28 @@ def test_large_counts_are_lower_bounds(viewer: Client, monkeypatch: pytest.Monke
     for text in ("Finished 1+ failed", "2 of 4 finished 2 failed 2 ready", "0 of 2+ finished 2+ ready"):
         assert text in page_text(page)
     assert page.content.count(b"<progress") == 1
+
+
+@pytest.mark.usefixtures("each_reader")
+def test_members_that_are_not_due_are_not_ready(viewer: Client) -> None:
+    later = datetime.now(UTC) + timedelta(hours=1)
+    add("mixed", size=3)
+    run(Retried(ready_at=later, error={"error": "boom"}))
+    add("mixed", size=3, ready_at=later)
+    add("later", ready_at=later)
+    page = viewer.get(URL)
+    assert "0 of 6 finished 2 ready 1 retrying 3 scheduled" in page_text(page)
+    assert "0 of 1 finished 1 scheduled" in page_text(page)
+    urls = [url for _count, _badge, url in get_rows(page)["mixed"]["states"]]
+    assert [len(viewer.get(url).context["cl"].result_list) for url in urls] == [2, 1, 3]
+
+
+def test_large_count_of_scheduled_members_is_a_lower_bound(
+    viewer: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(query, "MAX_COUNTED_UNFINISHED", 2)
+    add("large", size=3, ready_at=datetime.now(UTC) + timedelta(hours=1))
+    assert "0 of 2+ finished 0+ ready 2+ scheduled" in page_text(viewer.get(URL))
 
 
 @step(max_attempts=3, backoff=[3600])

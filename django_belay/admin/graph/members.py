@@ -52,14 +52,16 @@ class JobGraph:
 
     Attributes:
         edges: Pairs of node keys, from dependency to dependent or from parent to child.
-        counts: Job counts by display state, including jobs that were not loaded.
+        counts: Job counts by display state, including the members and children that were not loaded.
         is_truncated: Whether some jobs were not loaded.
+        has_uncounted: Whether those have descendants that ``counts`` lacks.
     """
 
     nodes: Sequence[Node]
     edges: Sequence[tuple[str, str]]
     counts: Mapping[str, int] = field(default_factory=dict)
     is_truncated: bool = False
+    has_uncounted: bool = False
 
     @property
     def total(self) -> int:
@@ -94,19 +96,24 @@ def read_tree(root: Job) -> JobGraph:
     """Load a job and its descendants, level by level."""
     by_id = {root.pk: root}
     counts: Counter[str] = Counter([get_display_state(root)])
-    generation, is_truncated = [root.pk], False
+    generation, is_truncated, has_uncounted = [root.pk], False, False
     for _depth in range(MAX_DEPTH):
         children = Job.objects.filter(parent_id__in=generation)
         counts.update(count_states(children))
         capacity = MAX_NODES - len(by_id)
         rows = read_most_urgent(children, COLUMNS, capacity + 1)
-        is_truncated = is_truncated or len(rows) > capacity
         # Skip jobs that are already loaded, in case bad data contains a cycle.
         unseen = [job for job in rows[:capacity] if job.pk not in by_id]
         by_id.update((job.pk, job) for job in unseen)
         generation = [job.pk for job in unseen]
+        if len(rows) > capacity:
+            is_truncated = True
+            left_out = children.exclude(pk__in=generation).values("pk")
+            has_uncounted = has_uncounted or Job.objects.filter(parent_id__in=left_out).exists()
         if not generation:
             break
+    else:
+        has_uncounted = has_uncounted or Job.objects.filter(parent_id__in=generation).exists()
     jobs = [by_id[pk] for pk in sorted(by_id)]
     return JobGraph(
         nodes=[
@@ -116,7 +123,8 @@ def read_tree(root: Job) -> JobGraph:
             (str(job.parent_id), str(job.pk)) for job in jobs if job.parent_id in by_id and job.pk != root.pk
         ],
         counts=counts,
-        is_truncated=is_truncated,
+        is_truncated=is_truncated or has_uncounted,
+        has_uncounted=has_uncounted,
     )
 
 

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 
 from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.detail.summary import format_state_counts
 from django_belay.admin.formatting import format_cost, job_badge
@@ -24,7 +24,7 @@ from django_belay.explanation.states import (
     with_display_state,
 )
 from django_belay.explanation.times import format_elapsed
-from django_belay.models import Job
+from django_belay.models import Job, WorkflowList
 
 from .members import JobGraph, condense, read_tree, read_workflow
 from .svg import Diagram, draw
@@ -85,11 +85,13 @@ def _render_graph(
         rows = list(_rows_by_box(model_admin, visible, diagram, dependencies, now, is_tree))
     failed = [job for job in jobs if job.state == "failed"]
     hidden = len(jobs) - sum(len(node.jobs) for node in visible.nodes)
+    has_tab = model_admin.admin_site.is_registered(WorkflowList)
     refresh_s = REFRESH_LARGE_S if len(visible.nodes) > CONDENSE_ABOVE else REFRESH_S
     return model_admin.render_page(
         request,
         "graph_page",
         title,
+        tab_path=page_url("workflowlist_changelist") if has_tab and not is_tree else "",
         state_counts=format_state_counts(graph.counts),
         buttons=() if is_tree else list(_workflow_buttons(request, graph)),
         failed=[_job_link(job, is_tree) for job in failed[:MAX_FAILED]],
@@ -98,7 +100,8 @@ def _render_graph(
         diagram=diagram,
         is_tree=is_tree,
         shown=format_number(len(rows)),
-        total=format_number(graph.total),
+        total=str(DisplayCount(graph.total, has_more=graph.has_uncounted)),
+        has_uncounted=graph.has_uncounted,
         hidden=format_number(hidden) if hidden and diagram else "",
         has_groups=diagram is not None and any(box.is_stack for box in diagram.boxes),
         show_all_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
@@ -125,13 +128,14 @@ def _rows_by_box(
 
 
 def _row(job: Job, dependencies: DependencyNames, now: datetime, is_tree: bool) -> dict[str, Any]:
-    names = dependencies.get(str(job.pk), [])
+    # A workflow's graph lacks the edges from the members that were not loaded.
+    names = dependencies.get(str(job.pk), []) if is_tree else job.wf_deps
     return {
         "id": job.pk,
         "job": _job_link(job, is_tree),
         "state": job_badge(job),
         "kind": sanitize(job.kind),
-        "dependencies": names[:MAX_DEPENDENCIES],
+        "dependencies": [sanitize(name) for name in names[:MAX_DEPENDENCIES]],
         "more": _format_overflow(len(names), MAX_DEPENDENCIES),
         "attempts": format_attempts(job.kind, job.attempt, job.max_attempts),
         "duration": format_elapsed(job, now),
@@ -168,7 +172,7 @@ def _format_overflow(count: int, limit: int) -> str:
 
 
 def _dependency_names(graph: JobGraph) -> DependencyNames:
-    names = {node.key: sanitize(node.name) for node in graph.nodes}
+    names = {node.key: node.name for node in graph.nodes}
     by_key: DependencyNames = {}
     for source, target in graph.edges:
         by_key.setdefault(target, []).append(names[source])

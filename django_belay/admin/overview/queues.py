@@ -50,7 +50,8 @@ class QueueTable:
         self.states = {
             state: capfirst(str(labels[state]))
             for state in ("ready", "running", "scheduled", "retrying", "awaiting", "held", "paused", "failed")
-            if state in ("ready", "running", "failed") or any(_count(queue, state) for queue in self.queues)
+            if state in ("ready", "running", "failed")
+            or any(_has_jobs(queue.count(state)) for queue in self.queues)
         }
         self.numeric_columns = {*self.states.values(), _("Longest wait")}
         self.jobs_url = jobs_url(queue="")
@@ -77,8 +78,8 @@ class QueueTable:
         url = self.jobs_url + quote(queue.name)
         cells: dict[str, str] = {}
         for state, label in self.states.items():
-            count, choice = _count(queue, state), "due" if state == "ready" else state
-            cells[label] = link(count, f"{url}&state={choice}") if count else _ZERO
+            count, choice = queue.count(state), "due" if state == "ready" else state
+            cells[label] = link(count, f"{url}&state={choice}") if _has_jobs(count) else _ZERO
         cells[_("Longest wait")] = format_duration(self._get_wait(queue))
         cells[_("Finished")] = _render_trend(self.outcomes[queue.name]) if queue.name in self.outcomes else ""
         cells[_("Limits")] = _render_limits(
@@ -88,13 +89,9 @@ class QueueTable:
         return format_html("{}{}", link(queue.name, url), badges), cells
 
 
-def _count(queue: QueueMetrics, state: str) -> DisplayCount:
-    if state == "retrying":
-        return DisplayCount(queue.retrying)
-    count: int = getattr(queue.stats, state)
-    stopped_at = queue.stats.stopped_at
-    has_more = stopped_at is not None and count >= stopped_at and state != "running"
-    return DisplayCount(max(count - queue.retrying, 0) if state == "scheduled" else count, has_more=has_more)
+def _has_jobs(count: DisplayCount) -> bool:
+    """Return whether a count is positive, or is incomplete and may be."""
+    return count > 0 or count.has_more
 
 
 def _badges(queue: QueueMetrics, level: str | None) -> Iterator[str]:

@@ -20,18 +20,13 @@ from django.utils.translation import ngettext
 from django_belay import conf
 from django_belay._api.formatting import format_duration, format_number, format_seconds
 from django_belay.admin.base import has_perm
-from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
-    format_cost,
-    format_dollars,
-    format_tokens,
     job_badge,
     schedule_badge,
     schedule_expression,
     time_tag,
     tone_badge,
 )
-from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.explanation.states import with_display_state
@@ -41,14 +36,10 @@ from django_belay.problems.base import Link, Problem
 from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
-from django_belay.queries.recent import (
-    RecentOutcomes,
-    recent_outcomes,
-    recent_spend,
-    recent_spenders,
-)
+from django_belay.queries.recent import RecentOutcomes, recent_outcomes
 from django_belay.schedules import Schedule
 
+from .costs import get_cost_context
 from .queues import LEVEL_TONES, QueueTable
 from .step_rates import get_rate_rows
 
@@ -109,7 +100,8 @@ def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]
         "workers": list(_workers(metrics)),
         "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
         "schedules": list(_schedules(request, metrics)),
-        "spend": list(_spend(metrics)),
+        "schedule_count": len(metrics.schedules),
+        **get_cost_context(metrics.now),
         "storage": list(_storage(metrics)),
     }
 
@@ -129,8 +121,8 @@ def _link_url(item: Link) -> str:
 def _reporting_window() -> timedelta:
     """Return the reporting window, which is one hour or the retention period if that is shorter."""
     policy = conf.get().retention_policy
-    shortest = min(HOUR, policy.get_period("succeeded") or HOUR, policy.get_period("failed") or HOUR)
-    return max(shortest, timedelta(minutes=1))
+    periods = policy.get_period("succeeded"), policy.get_period("failed")
+    return min([HOUR, *(period for period in periods if period is not None)])
 
 
 def _heading(problems: Sequence[Problem]) -> str:
@@ -146,29 +138,6 @@ def _legend(outcomes: RecentOutcomes) -> str:
         return _("Upper bars show jobs finished in the last hour. Lower bars show the failure rate.")
     text = _("Upper bars show jobs finished in the last %(duration)s. Lower bars show the failure rate.")
     return text % {"duration": format_duration(covered)}
-
-
-def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
-    spend = recent_spend(now=metrics.now, hours=24)
-    if not any(spend.usd_micros) and not any(spend.tokens):
-        return
-    partial_title = _("Last %(duration)s") % {"duration": format_duration(spend.covered)}
-    is_full_day = spend.covered >= len(spend.usd_micros) * HOUR
-    yield {
-        "title": _("Last hour") if spend.covered >= HOUR else partial_title,
-        "sum": format_dollars(spend.usd_micros[-1]),
-        "tokens": format_tokens(spend.tokens[-1]),
-        "kinds": [
-            (sanitize(item.kind), format_cost(item.usd_micros) or format_tokens(item.tokens))
-            for item in recent_spenders(now=metrics.now, within=HOUR)
-        ],
-    }
-    yield {
-        "title": _("Last 24 hours") if is_full_day else partial_title,
-        "sum": format_dollars(sum(spend.usd_micros)),
-        "tokens": format_tokens(sum(spend.tokens)),
-        "chart": render_bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
-    }
 
 
 def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:

@@ -14,6 +14,7 @@ from django_belay._api.formatting import DisplayCount
 from django_belay._api.timezones import to_utc
 from django_belay.admin.job_query import load_sql, read_rows
 from django_belay.contract.state import INCOMPLETE, STATES
+from django_belay.explanation.states import with_display_state
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import Job
 
@@ -38,8 +39,8 @@ class ListedWorkflow:
     """A workflow or batch in the list.
 
     Attributes:
-        counts: The number of members in each stored state that has any.
-        examples: The ID of one member in each of these states.
+        counts: The number of members in each state that has any. ``split_ready()`` adds the display states.
+        examples: The ID of one member in each stored state.
         is_on_earlier_page: Whether a member that was inserted later has already placed it in the list.
     """
 
@@ -50,7 +51,7 @@ class ListedWorkflow:
 
     @property
     def is_finished(self) -> bool:
-        return INCOMPLETE.isdisjoint(self.counts)
+        return INCOMPLETE.isdisjoint(self.examples)
 
 
 class Page(NamedTuple):
@@ -70,6 +71,27 @@ def read_page(jobs: QuerySet[Any], *, state: str, before: Position, size: int) -
         found = _read_from_indexes(jobs.db, state, before, size + 1)
     workflows = [workflow for workflow in found[:size] if workflow.counts and not workflow.is_on_earlier_page]
     return Page(workflows, found[size - 1].position if len(found) > size else None)
+
+
+def split_ready(jobs: QuerySet[Any], workflows: Sequence[ListedWorkflow], now: datetime) -> None:
+    """Count the ready members that are not yet due under their display states instead."""
+    by_id = {one.position.workflow_id: one for one in workflows if "ready" in one.counts}
+    partial = [name for name, one in by_id.items() if one.counts["ready"].has_more]
+    groups = [_filter_members(jobs, [name for name in by_id if name not in partial])]
+    for name in partial:  # Read no more members than were counted.
+        counted = _filter_members(jobs, [name]).filter(state="ready").order_by().values("pk")
+        groups.append(jobs.filter(pk__in=counted[:MAX_COUNTED_UNFINISHED]))
+    for members in groups:
+        delayed = with_display_state(members.filter(state="ready", ready_at__gt=now)).order_by()
+        rows = delayed.values_list("workflow_id", "display_state")
+        for name, state, count in rows.annotate(Count("pk", distinct=jobs.query.distinct)):
+            counts, has_more = by_id[name].counts, name in partial
+            if state != "ready":  # It may have become due in the meantime.
+                counts["ready"] = DisplayCount(max(counts["ready"] - count, 0), has_more=has_more)
+                counts[state] = DisplayCount(count, has_more=has_more)
+    for name, workflow in by_id.items():
+        if not workflow.counts["ready"] and name not in partial:
+            del workflow.counts["ready"]
 
 
 def _has_indexes(using: str) -> bool:

@@ -25,7 +25,7 @@ from django_belay.explanation.times import format_relative
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import Job
 
-from .query import FILTERS, ListedWorkflow, Position, read_page
+from .query import FILTERS, ListedWorkflow, Position, read_page, split_ready
 
 if TYPE_CHECKING:
     from django_belay.admin.single_pages import WorkflowListAdmin
@@ -35,6 +35,8 @@ _FILTER_LABELS: Final = {
     "unfinished": pgettext_lazy("workflows", "Unfinished"),
     "failed": pgettext_lazy("workflows", "With failed jobs"),
 }
+#: The job list's filter for each display state that has another name there.
+_JOB_FILTERS: Final = {"ready": "due", "sleeping": "scheduled"}
 
 
 def page_view(model_admin: WorkflowListAdmin, request: HttpRequest) -> HttpResponse:
@@ -44,6 +46,7 @@ def page_view(model_admin: WorkflowListAdmin, request: HttpRequest) -> HttpRespo
         raise BadRequest("The state must be 'unfinished' or 'failed'.")
     jobs = model_admin.admin_site.get_model_admin(Job).get_queryset(request)
     workflows, older = read_page(jobs, state=state, before=before, size=model_admin.list_per_page)
+    split_ready(jobs, workflows, now)
     awaited = [job_id for workflow in workflows for job_id in _get_awaited_ids(workflow)]
     headlines = read_headlines(
         awaited, using=jobs.db, now=now, style=HTML, with_payloads=has_perm(request, "view_job_payload")
@@ -93,10 +96,14 @@ def _build_row(workflow: ListedWorkflow, headlines: Mapping[int, Headline], now:
         "workflow": link(workflow_id, page_url("job_workflow", id=workflow_id)),
         "enqueued": time_tag(format_relative(inserted_at, now), inserted_at),
         "is_finished": workflow.is_finished,
-        "done": _add([count for state, count in counts.items() if state in TERMINAL]),
-        "total": _add(list(counts.values())),
+        "done": DisplayCount.add_up(count for state, count in counts.items() if state in TERMINAL),
+        "total": DisplayCount.add_up(counts.values()),
         "states": [
-            (str(counts[state]), state_badge(state), jobs_url(workflow=workflow_id, state=state))
+            (
+                str(counts[state]),
+                state_badge(state),
+                jobs_url(workflow=workflow_id, state=_JOB_FILTERS.get(state, state)),
+            )
             for state in sorted(counts, key=get_urgency)
         ],
         "awaited": [
@@ -108,7 +115,3 @@ def _build_row(workflow: ListedWorkflow, headlines: Mapping[int, Headline], now:
 def _get_label(job: Job) -> str:
     """Return a member's name, unless it has none or only the number that a batch gives it."""
     return job.wf_name if job.wf_name and not job.wf_name.isdigit() else str(job)
-
-
-def _add(counts: list[DisplayCount]) -> DisplayCount:
-    return DisplayCount(sum(counts), has_more=any(count.has_more for count in counts))

@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Final, TypeAlias, TypeVar
 
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Cancelled, Continued, Failed, Outcome, Retried, Succeeded
+from django_belay.contract.outcome import Cancelled, Continued, Failed, Frozen, Outcome, Retried, Succeeded
 from django_belay.engine.clock import Clock
 from django_belay.engine.metrics.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.run import Run
@@ -34,6 +34,7 @@ _OUTCOMES: Final[dict[type, str]] = {
     Continued: "succeeded",
     Retried: "retried",
     Failed: "failed",
+    Frozen: "frozen",
 }
 
 #: Counters by the Unix time of their minute, their queue and their kind.
@@ -58,9 +59,10 @@ class Recorder:
     def count_run(self, run: Run, outcome: Outcome | None, duration_s: float) -> None:
         """Count the outcome, run time and wait time of a run, unless it was cancelled or lost its lease."""
 
-    def count_failure(self, job: Job, *, is_final: bool) -> None:
+    def count_failure(self, job: Job, outcome: type[Outcome]) -> None:
         """Count a failed attempt whose run time is unknown."""
-        self.add(job.queue, job.kind, [_OUTCOMES[Failed if is_final else Retried]])
+        if outcome in _OUTCOMES:
+            self.add(job.queue, job.kind, [_OUTCOMES[outcome]])
 
     def count_cost(self, job: Job, step: NewStep) -> None:
         if step.usd_micros:

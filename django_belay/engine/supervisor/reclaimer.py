@@ -35,6 +35,8 @@ _NEXT = {
     "ready": " It will run again after its backoff.",
     "paused": " It has work to undo. Fix the cause, and then run: belay_jobs unfreeze --auto-frozen",
 }
+#: The outcome of an attempt whose lease expired, by the job's new state.
+_OUTCOMES: dict[str, type[Outcome]] = {"ready": Retried, "failed": Failed, "paused": Frozen}
 
 
 class Reclaimer:
@@ -162,8 +164,8 @@ class Reclaimer:
         try:
             if has_failed or rollups.is_enabled or self._wants_outcome(reclaimed):
                 job = self._storage.get_job(reclaimed.job_id)
-                if reclaimed.state != "cancelled":
-                    rollups.count_failure(job, is_final=has_failed)
+                if reclaimed.state in _OUTCOMES:
+                    rollups.count_failure(job, _OUTCOMES[reclaimed.state])
                 if has_failed:
                     defer_failure(self._services, job)
         except Exception as error:

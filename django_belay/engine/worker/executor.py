@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from queue import SimpleQueue
 
 from django_belay.contract.job import LeaseKey
-from django_belay.contract.outcome import Failed
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.endings import shutdown
 from django_belay.engine.endings.acks import build_engine_failure, conclude
@@ -228,7 +227,7 @@ class Executor:
             except Exception:
                 worker_log.exception("Could not end job %s; leaving its lease to expire.", member.job.id)
             else:
-                self._services.rollups.count_failure(member.job, is_final=type(acks[-1].outcome) is Failed)
+                self._services.rollups.count_failure(member.job, type(acks[-1].outcome))
         self._acks.submit(acks, wait=False)
         return acks
 

@@ -417,7 +417,7 @@ class Producer:
             has_failed = isinstance(ack.outcome, Failed)
             action = "marking it as failed" if has_failed else "freezing it"
             worker_log.exception("Could not start job %s; %s.", job.id, action)
-            self._services.rollups.count_failure(job, is_final=has_failed)
+            self._services.rollups.count_failure(job, type(ack.outcome))
             return ack
 
     def _get_renewal_limit_s(self, item: Run | Ack) -> float | None:

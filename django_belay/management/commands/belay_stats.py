@@ -171,7 +171,8 @@ def _find_keys(metrics: Metrics, names: set[str]) -> dict[str, BusiestKeys]:
 def _format_cell(queue: dict[str, Any], name: str) -> Any:
     """Return a column's value, with "+" after a count that reached the counting limit."""
     value = max(queue[name] - queue["retrying"], 0) if name == "scheduled" else queue[name]
-    return f"{value}+" if queue[name] == queue["stopped_at"] and value is not None else value
+    is_limited = queue["stopped_at"] is not None and name not in ("queue", "running", "oldest_ready_at")
+    return f"{value}+" if is_limited and queue[name] >= queue["stopped_at"] else value
 
 
 def _mib(size: int) -> str:
