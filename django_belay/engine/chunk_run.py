@@ -61,12 +61,16 @@ class ChunkRun(Run):
         for member in self.members:
             member.has_begun = True
 
+    def list_in_call(self) -> list[Run]:
+        """Return the members whose outcome depends on the call."""
+        return [member for member in self.members if not (member.has_ended or member.is_interrupted)]
+
     def interrupt_member(self, lease: LeaseKey, reason: Interruption) -> None:
         """Interrupt one job, and stop the call once all of its jobs have been interrupted."""
         for member in (*self.members, *self.later):
             if member.lease.key == lease:
                 member.interrupt(reason)
-        if all(member.is_interrupted for member in self.members):
+        if all(member.is_interrupted or member.has_ended for member in self.members):
             self.interrupt(reason)
 
 

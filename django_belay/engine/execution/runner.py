@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -38,14 +38,23 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.limits.debits import confirm_start, is_late, refund_unstarted
 from django_belay.engine.logs import log_capture
 from django_belay.engine.logs.log_writer import LogWriter
-from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
+from django_belay.engine.run import AsyncRun, Decline, Interrupted, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
+from django_belay.exceptions import (
+    BelayError,
+    Cancel,
+    Interrupt,
+    InvalidInput,
+    LeaseLost,
+    Snooze,
+    StorageError,
+)
 from django_belay.inputs import ModelArguments
 from django_belay.records.arguments import read_arguments
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.replacement import find_original_id
 from django_belay.records.reserved import ATTEMPT_STEP, RULES, UNFROZEN
 from django_belay.records.schedule import inherits_schedule
 from django_belay.registry import JobDefinition, JobOptions
@@ -281,8 +290,14 @@ class Runner:
         for member in members:
             call_hook(self._services.hooks.job_started, JobContext(DurableRun(member, self._services)))
         started = time.perf_counter()
-        # An invalid input fails only its own job.
-        outcomes = {member: self._decode_item(member) for member in members}
+        # Whatever keeps a job out of the call, such as an invalid input, affects only that job.
+        cancelled = self._find_cancelled(members)
+        outcomes = {
+            member: self._hold_back(member, cancelled) or self._decode_item(member) for member in members
+        }
+        for member, outcome in outcomes.items():
+            if not isinstance(outcome, Result):
+                member.end()
         valid = [
             (member, outcome.value) for member, outcome in outcomes.items() if isinstance(outcome, Result)
         ]
@@ -290,6 +305,29 @@ class Runner:
             outcomes.update(zip((member for member, _ in valid), self._call_chunk(run, valid), strict=True))
         results = [_member_result(member, outcome) for member, outcome in outcomes.items()]
         return self.finisher.finish(run, results, started=started)
+
+    def _find_cancelled(self, members: Sequence[Run]) -> set[int]:
+        """Return the IDs of the jobs that were cancelled while their chunk was filling up."""
+        try:
+            statuses = self._services.storage.get_run_statuses([member.job.id for member in members])
+        except StorageError:
+            return set()
+        return {job_id for job_id, status in statuses.items() if status.cancel_requested}
+
+    def _hold_back(self, member: Run, cancelled: Container[int]) -> BaseException | None:
+        """Return the outcome of a job that was cancelled, or of a fork that must wait for its original."""
+        outcome: BaseException | None = None
+        if member.job.id in cancelled:
+            outcome = Cancel(CANCEL_REQUESTED)
+        elif find_original_id(member.job.meta) is not None:
+            try:
+                if wait := waiting_forks.find_wait(DurableRun(member, self._services)):
+                    outcome = Snooze(wait.deadline or self._services.clock.now())
+            except (BelayError, Interrupt) as error:
+                outcome = error
+        if outcome is not None:
+            refund_unstarted([member.job], self._services, charged_at=member.charged_at)
+        return outcome
 
     def _decode_item(self, member: Run) -> ItemOutcome:
         try:
@@ -308,10 +346,11 @@ class Runner:
         try:
             returned = self._call_chunk_function(run, context, [value for _, value in valid])
             run.end()
-            return context.endings(returned)
+            outcomes = context.endings(returned)
         except BaseException as error:
             run.end()
-            return context.endings_after(error)
+            outcomes = context.endings_after(error)
+        return context.successes_or(Interrupted(CANCEL_REQUESTED)) if run.pending is Interrupted else outcomes
 
     def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
         arguments = (context, items) if run.definition.takes_context else (items,)

@@ -17,7 +17,7 @@ from django_belay.contract.outcome import Cancelled
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.worker import interruptions, timeouts
 from django_belay.registry import Chunk
-from tests.behaviour.operations import ack_job
+from tests.behaviour.operations import ack_job, add
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 pytestmark = pytest.mark.merge
@@ -272,10 +272,54 @@ def test_request_does_not_outlive_a_retry(make_child):
     assert seen == ["work", "survived"]
 
 
-def test_chunk_is_interrupted_once_all_of_its_jobs_are(make_child):
+@pytest.mark.parametrize("reaction", ["raises", "returns", "fails its items"])
+def test_interrupted_chunk_runs_its_other_jobs_again(make_child, reaction):
+    def handle(ctx, items):
+        if len(items) == 1:
+            return seen.append(ctx.id)
+        ctx.succeed(0)
+        try:
+            spin()
+        except exceptions.Cancel:
+            if reaction == "raises":
+                raise
+            if reaction == "fails its items":
+                ctx.fail_item(2, "The query was cancelled.")
+
+    worker = make_child(lambda: None)
+    worker.bench.define(handle, "c", chunk=Chunk(size=3, gather=0.1))
+    ids = add(worker.bench.storage, worker.bench.clock, 3, kind="c", max_attempts=2)
+    worker.start()
+    eventually(lambda: seen)
+    control(worker, STOP, ids[1])
+    assert [finish(worker, pk)[0] for pk in ids] == ["succeeded", "cancelled", "succeeded"]
+    other = worker.bench.storage.get_job(ids[2])
+    assert (seen, other.attempt, other.errors) == (["work", other.id], 1, [])
+
+
+def test_job_that_is_cancelled_while_its_chunk_fills_is_left_out(make_child):
+    worker = make_child(lambda: None)
+    worker.bench.define(
+        lambda ctx, items: seen.extend(job.id for job in ctx.jobs),
+        "c",
+        chunk=Chunk(size=2, gather=DEADLINE_S),
+    )
+    first = worker.add(kind="c")
+    worker.start()
+    eventually(lambda: worker.state(first) == "running")
+    control(worker, Cancel(reason="enough"), first)
+    second = worker.add(kind="c")
+    assert (finish(worker, first), finish(worker, second)[0]) == (
+        ("cancelled", {"reason": "enough"}),
+        "succeeded",
+    )
+    assert seen == [second]
+
+
+def test_chunk_continues_for_a_job_that_must_not_run_twice(make_child):
     worker = make_child(lambda: None)
     worker.bench.define(lambda items: spin(), "c", chunk=Chunk(size=2, gather=DEADLINE_S))
-    first, second = worker.add(kind="c"), start(worker, kind="c")
+    first, second = worker.add(kind="c"), start(worker, kind="c", max_attempts=1)
     control(worker, STOP, first)
     linger("")
     assert (worker.state(first), worker.state(second)) == ("running", "running")

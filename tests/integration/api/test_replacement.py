@@ -9,9 +9,10 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 
-from django_belay import Budget, Cost, client, signals, step
+from django_belay import Budget, Chunk, Cost, client, job, signals, step
 from django_belay._api.enqueue import insert_rows
 from django_belay._api.fork import prepare_fork
+from django_belay.contract.outcome import Cancelled, Succeeded
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.compensations.ownership import take_compensations
 from django_belay.exceptions import Fail, InvalidInput
@@ -34,6 +35,7 @@ from tests.integration.api.programs import (
     reported,
     start,
 )
+from tests.integration.manual_worker import ack, claim
 
 clock = programs.clock
 
@@ -293,3 +295,23 @@ def test_fork_is_frozen_once_an_earlier_release_has_pruned_the_failed_cleanup(cl
 
 def test_serial_fork_does_not_block_the_cleanup_that_it_needs():
     assert "needs its serial key" in last_error(replace_during_outage(serial="account"))
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state", "runs"),
+    [(Succeeded(), "cancelled", []), (Cancelled(reason="stop"), "succeeded", ["a"])],
+)
+def test_fork_of_a_running_chunk_job_waits_without_holding_up_its_chunk(clock, outcome, state, runs):
+    @job(kind="replacement.index", chunk=Chunk(size=5, gather=0.01))
+    def index(items: list[dict]):
+        urls.extend(item["url"] for item in items)
+
+    urls = []
+    original = index.enqueue(url="a")
+    [row] = claim(now=clock.now())
+    fork, other = original.fork(replace=True), index.enqueue(url="b")
+    drain()
+    assert (urls, fork.refresh().state, other.refresh().state) == (["b"], "ready", "succeeded")
+    ack(row, outcome)
+    drain(with_scheduled=True)
+    assert (urls, fork.refresh().state) == (["b", *runs], state)
