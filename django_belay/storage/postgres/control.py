@@ -8,7 +8,17 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
-from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.actions import (
+    Action,
+    Cancel,
+    Dismiss,
+    Erase,
+    Retry,
+    Subject,
+    Transition,
+    Unfreeze,
+    Update,
+)
 from django_belay.contract.job import Job, Step
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
@@ -114,6 +124,8 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         elif isinstance(action, Cancel):
             transaction.send("clear_retrying", {"ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
+        elif isinstance(action, Unfreeze):
+            transaction.send("make_unfrozen_due", {"ids": list(applied.changes), "now": now})
         results = [special[pk] if pk in special else _get_result(applied, pk) for pk in ids]
         if isinstance(action, Retry) and action.has_budget:
             return [self._set_budget(transaction, action, result, now) for result in results]

@@ -10,6 +10,7 @@ import pytest
 from django_belay.contract.actions import Erase, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.records.lines import get_due_at
 from django_belay.storage.base import Controlled, NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim, get_states, make_awaiting
@@ -62,6 +63,36 @@ def test_freeze_preserves_ready_at(store: Storage, clock: SimClock) -> None:
     store.control(Freeze(), [job_id], now=clock.now())
     store.control(Unfreeze(), [job_id], now=clock.now())
     assert store.get_job(job_id).ready_at == due
+
+
+@pytest.mark.parametrize("freezes", [1, 2])
+@pytest.mark.parametrize("delay_s", [-60, 0, 5])
+def test_unfrozen_job_is_due_now_but_expires_as_before(
+    store: Storage, clock: SimClock, delay_s: int, freezes: int
+) -> None:
+    due = clock.now() + timedelta(seconds=max(delay_s, 0))
+    [job_id] = add(store, clock, ready_at=clock.now() + timedelta(seconds=delay_s), meta={"tenant": 7})
+    for _ in range(freezes):
+        store.control(Freeze(), [job_id], now=clock.now())
+        clock.advance(78)
+        store.control(Unfreeze(), [job_id], now=clock.now())
+    job = store.get_job(job_id)
+    assert (job.ready_at, get_due_at(job), job.meta["tenant"]) == (clock.now(), due, 7)
+    assert store.queue_stats(now=clock.now())[0].oldest_ready_at == clock.now()
+
+
+@pytest.mark.parametrize("has_deadline", [True, False])
+def test_unfrozen_wait_is_due_now_only_if_its_deadline_has_passed(
+    store: Storage, clock: SimClock, has_deadline: bool
+) -> None:
+    [job] = add_running(store, clock)
+    deadline = clock.now() + timedelta(seconds=5) if has_deadline else None
+    ack_job(store, clock, job, make_awaiting(job, deadline=deadline))
+    store.control(Freeze(), [job.id], now=clock.now())
+    clock.advance(78)
+    store.control(Unfreeze(), [job.id], now=clock.now())
+    after = store.get_job(job.id)
+    assert (after.state, after.ready_at, after.meta) == ("awaiting", deadline and clock.now(), job.meta)
 
 
 def test_freezing_ready_job_clears_await_columns(store: Storage, clock: SimClock) -> None:

@@ -17,6 +17,7 @@ from django_belay.contract.actions import (
     Retry,
     Subject,
     Transition,
+    Unfreeze,
     Update,
 )
 from django_belay.contract.error_entry import mark_dismissed
@@ -32,6 +33,7 @@ from django_belay.records.reserved import (
     RESCHEDULED,
     RETRY,
     RETRYING_SCOPE,
+    SERIAL_TURN_KEY,
 )
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.records.step_lines import is_same_time
@@ -166,6 +168,8 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
     transitions.change(txn, row, action.get_changes(job, txn.now))
     if isinstance(action, Cancel):
         delete_signal(txn, RETRYING_SCOPE, str(row["id"]))
+    if isinstance(action, Unfreeze):
+        _make_unfrozen_due(txn.edit(row), txn.now_ms)
     if isinstance(action, Retry):
         updated = txn.edit(row)
         updated["cancel_requested"] = False
@@ -174,6 +178,20 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         for key, step in txn.memory.list_steps(row["id"]) if renames else ():
             if step["name"] in renames:
                 txn.put("steps", key, {**step, "name": f"{renames[step['name']]}{step['seq']}"})
+
+
+def _make_unfrozen_due(row: Row, now_ms: int) -> None:
+    """Make an overdue job due now, as ``make_unfrozen_due.sql`` does."""
+    due_ms = row["inserted_at"] if row["ready_at"] is None and row["state"] == "ready" else row["ready_at"]
+    if due_ms is None or due_ms >= now_ms:
+        return
+    row["ready_at"] = now_ms
+    if row["started_at"] is None and isinstance(row["meta"], dict):
+        due_ms = max(due_ms, row["inserted_at"])
+        match row["meta"].get(SERIAL_TURN_KEY):
+            case [first_ms, changed_ms] if changed_ms == due_ms:
+                due_ms = first_ms
+        row["meta"] = {**row["meta"], SERIAL_TURN_KEY: [due_ms, now_ms]}
 
 
 def _find_refusal(txn: Transaction, job_id: int, action: Retry) -> str | None:
