@@ -164,6 +164,7 @@ def fork(
     budget: Budget | None = None,
     force: bool = False,
     replace: bool = False,
+    confirm: bool = False,
 ) -> JobHandle:
     """Enqueue a copy of a job that keeps the steps before ``from_step``, in the current transaction.
 
@@ -178,14 +179,19 @@ def fork(
         force: Keep steps although their compensations may have started. The fork never runs those.
         replace: Cancel the original without running its ``finally`` blocks. The fork starts once the original
             has stopped and has undone the work that the fork doesn't keep. Otherwise the original is unchanged.
+        confirm: Repeat work whose undo was withdrawn, in the job or in its descendants. Nothing undoes it, so it is
+            then done twice.
 
     Raises:
         JobNotFound: The job does not exist.
-        InvalidInput: The name is unknown or ambiguous, or the job cannot be forked at that point.
+        InvalidInput: The name is unknown or ambiguous, the job cannot be forked at that point, or the fork needs
+            ``confirm``.
         PayloadErased: The job, or a child job that the fork would keep, was erased.
     """
     return JobHandle.of_insertion(
-        running.insert_fork(control.resolve_id(job_id), from_step, budget, force=force, replace=replace)
+        running.insert_fork(
+            control.resolve_id(job_id), from_step, budget, force=force, replace=replace, confirm=confirm
+        )
     )
 
 

@@ -212,11 +212,14 @@ class JobHandle(Generic[R_co]):
         budget: Budget | None = None,
         force: bool = False,
         replace: bool = False,
+        confirm: bool = False,
     ) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
         self._require_insert()
         return JobHandle.of_insertion(
-            running.insert_fork(control.resolve_id(self.id), from_step, budget, force=force, replace=replace)
+            running.insert_fork(
+                control.resolve_id(self.id), from_step, budget, force=force, replace=replace, confirm=confirm
+            )
         )
 
     def replay(self) -> Replay:
@@ -311,9 +314,12 @@ class JobHandle(Generic[R_co]):
         budget: Budget | None = None,
         force: bool = False,
         replace: bool = False,
+        confirm: bool = False,
     ) -> JobHandle[R_co]:
         """Async variant of ``fork()``."""
-        return await sync_to_async(self.fork)(from_step, budget=budget, force=force, replace=replace)
+        return await sync_to_async(self.fork)(
+            from_step, budget=budget, force=force, replace=replace, confirm=confirm
+        )
 
     acancel = make_async_method(cancel)
     aretry = make_async_method(retry)

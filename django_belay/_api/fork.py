@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from functools import partial
+from itertools import chain, islice
+from typing import Final
 
 from django_belay import conf
 from django_belay._api import control, enqueue
@@ -19,8 +21,9 @@ from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.durable.history.child_outcomes import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records import replacement
+from django_belay.records.child_work import list_spawns
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
-from django_belay.records.final_work import advise_fork, list_repeated, name_work
+from django_belay.records.final_work import advise_fork, list_repeated, list_withdrawn, name_work
 from django_belay.records.fork import cut_history
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import (
@@ -39,16 +42,28 @@ from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.records.shared_compensations import find_trailing, leaves_undo, list_undone
 from django_belay.records.step_history import find_foreign_step
 from django_belay.storage.base import Controlled, Inserted, NewStep
+from django_belay.storage.base.child_work import iter_histories
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 
+#: The number of calls that a refusal names.
+MAX_LISTED: Final = 5
+
 
 def insert_fork(
-    job_id: int, from_step: str | None, budget: Budget | None, *, force: bool, replace: bool = False
+    job_id: int,
+    from_step: str | None,
+    budget: Budget | None,
+    *,
+    force: bool,
+    replace: bool = False,
+    confirm: bool = False,
 ) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
     row, history = prepare_fork(job_id, from_step, budget, force=force, replace=replace)
+    if not confirm and (refusal := describe_final_work(job_id, (step.name for step in history))):
+        raise InvalidInput(f"{refusal} To fork the job anyway, pass confirm=True or --confirm.")
     if from_step is not None and (compensation := find_trailing([step.name for step in history])):
         logger.warning(
             "The fork of job %s shares the compensation %r, which was declared directly before %r and runs at "
@@ -57,10 +72,6 @@ def insert_fork(
             compensation,
             from_step,
         )
-    if from_step is None:  # The caller has not chosen to repeat this work.
-        for declaration in list_repeated(control.get_steps(job_id), (step.name for step in history)):
-            message = "The fork of job %s repeats %s, whose undo was withdrawn."
-            logger.warning(message, job_id, name_work(declaration))
     if not replace:
         return enqueue.insert_rows([row], conf.clock().now(), history=history)
     state = control.get_row(job_id).state
@@ -106,6 +117,22 @@ def prepare_fork(
         *copies,
     ]
     return join_line(_build_row(job, point, budget or Budget())), history
+
+
+def describe_final_work(job_id: int, kept: Iterable[str]) -> str:
+    """Say why a fork that keeps these records needs ``confirm``, or return an empty string if it does not."""
+    steps, kept = control.get_steps(job_id), set(kept)
+    spawns = [spawn for spawn in list_spawns(steps) if spawn_step(spawn.name) not in kept]
+    in_descendants = (
+        f"{name_work(declaration)} in job {pk}"
+        for pk, history in iter_histories(storage_for_client().storage, job_id, spawns)
+        for declaration in list_withdrawn(history)
+    )
+    work = list(islice(chain(map(name_work, list_repeated(steps, kept)), in_descendants), MAX_LISTED + 1))
+    listed = ", ".join(work[:MAX_LISTED]) + (" and more" if work[MAX_LISTED:] else "")
+    return (
+        f"A fork of job {job_id} would repeat final work, whose undo was withdrawn: {listed}." if work else ""
+    )
 
 
 def _copy_rules(steps: Sequence[Step], kept: Sequence[Step]) -> list[NewStep]:

@@ -40,11 +40,13 @@ def test_form_does_not_start_before_the_final_call_by_itself(admin_client, main)
     assert "whose undo was withdrawn" in rejected.context["form"].non_field_errors()[0]
 
 
-def test_chosen_fork_is_allowed_with_a_warning(admin_client):
+def test_chosen_fork_needs_the_checkbox(admin_client):
     page = act(admin_client, "fork", ids=start(final.stay), step="rent%231")
     [warning] = page.context["form"].warnings
     assert "whose undo was withdrawn" in warning
-    assert confirm(admin_client, "fork", page, step="rent#1") == ["1 job was forked."]
+    rejected = act(admin_client, "fork", run=signed_state(page), step="rent#1")
+    assert list(rejected.context["form"].errors) == ["confirm"]
+    assert confirm(admin_client, "fork", page, step="rent#1", confirm="on") == ["1 job was forked."]
 
 
 def test_forced_retry_names_the_final_call(admin_client):

@@ -15,7 +15,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import client
-from django_belay._api.fork import insert_fork, prepare_fork
+from django_belay._api.fork import describe_final_work, insert_fork, prepare_fork
 from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.base import has_perm
@@ -87,8 +87,12 @@ class ForkForm(BudgetForm):
         ),
         required=False,
     )
+    confirm = forms.BooleanField(
+        label=_("Repeat final work"),
+        help_text=_("Nothing has undone this work, so the fork does it a second time."),
+    )
 
-    field_order = ("step", "replace", "force", "usd", "tokens")
+    field_order = ("step", "replace", "force", "confirm", "usd", "tokens")
     refusal = ""
 
     def __init__(self, data: Any = None, **options: Any) -> None:
@@ -144,7 +148,7 @@ class ForkForm(BudgetForm):
         if usd is not None:
             self.initial["usd"] = format_amount(to_dollars(usd))
         self.initial["tokens"] = tokens
-        for name in self.fields.keys() - {"step", "replace", "force"}:
+        for name in self.fields.keys() - {"step", "replace", "force", "confirm"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
         self._list_repeats(steps, self["step"].value() or "")
@@ -157,10 +161,10 @@ class ForkForm(BudgetForm):
     def _list_repeats(self, steps: Sequence[StepRow], point: str) -> None:
         self.listed_step, self.repeats = quote(point), []
         force = bool(point or self.data.get("force") or self._default_repeats)
-        if final := describe_repeated(self.facts, HTML, point or None, force=force):
-            self.warnings.insert(0, final)
+        refusal = ""
         with suppress(InvalidInput):  # clean() reports it.
             start, kept = cut_history(self.job, steps, point or None, force=force)
+            refusal = describe_final_work(self.job.id, (step.name for step in kept))
             repeats = list_repeats(self.facts, steps, kept)
             self.repeats = list(map(sanitize, repeats))
             text = (
@@ -169,6 +173,10 @@ class ForkForm(BudgetForm):
                 else gettext("The fork repeats this work")
             )
             self.repeats_heading = text.format(name=sanitize(start or ""))
+        if final := describe_repeated(self.facts, HTML, point or None, force=force) or sanitize(refusal):
+            self.warnings.insert(0, final)
+        if not refusal:
+            del self.fields["confirm"]
 
     def _start_afresh(self, points: dict[str, int], undone: Sequence[StepRow]) -> None:
         """Name the job's compensations, and preselect the point from which a fork reuses nothing."""
@@ -230,7 +238,8 @@ def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     [job_id] = ids
     try:
         # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
-        insertion = insert_fork(job_id, params["step"] or None, to_budget(params), **_to_flags(params))
+        flags = _to_flags(params) | {"confirm": params.get("confirm", False)}
+        insertion = insert_fork(job_id, params["step"] or None, to_budget(params), **flags)
         params["created"] = client.JobHandle.of_insertion(insertion).id
     except JobNotFound:
         return [Controlled.missing(job_id)]

@@ -59,6 +59,23 @@ def _search(storage: Storage, job: Job, steps: Sequence[Step], work: ChildWork) 
             pending |= {link.id: covered[get_first_id(link)] for link in links}
 
 
+def iter_histories(
+    storage: Storage, job_id: int, spawns: Sequence[Spawn]
+) -> Iterator[tuple[int, Sequence[Step]]]:
+    """Yield the ID and the outline of each child job of these spawns, and of its continuations and descendants."""
+    pending, seen = [pk for pk, _ in _iter_children(storage, job_id, spawns)], {job_id}
+    while ids := [pk for pk in dict.fromkeys(pending) if pk not in seen]:
+        seen.update(ids)
+        pending, continued = [], set[int]()
+        for pk, child, history in _read(storage, ids):
+            yield pk, history
+            pending += (one for one, _ in _iter_children(storage, pk, list_spawns(history)))
+            if child and child.parent_id and has_continued(child) and get_first_id(child) == pk:
+                continued.add(child.parent_id)
+        for parent_id in continued:
+            pending += (link.id for link in _iter_later_links(storage, parent_id, set(ids)))
+
+
 def _read(storage: Storage, ids: Sequence[int]) -> Iterator[tuple[int, Job | None, Sequence[Step]]]:
     for start in range(0, len(ids), BATCH):
         batch = ids[start : start + BATCH]

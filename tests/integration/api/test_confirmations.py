@@ -1,10 +1,11 @@
-"""Resuming a call that has had no answer for over a day needs ``confirm``, because it could pay twice."""
+"""Whatever could pay twice needs ``confirm``: resuming an old call without an answer, and repeating final work."""
 
 from datetime import timedelta
 
 import pytest
 
-from django_belay import Workflow, client, step
+from django_belay import Workflow, client, job, step
+from django_belay.exceptions import InvalidInput
 from django_belay.testing import drain
 from tests.integration.api import programs
 from tests.integration.api.programs import do, done
@@ -90,3 +91,39 @@ def test_job_that_cannot_be_retried_is_not_told_to_confirm(clock):
     handle = start(lambda ctx: [reserve(), charge()], give_up_on=TimeoutError)
     clock.advance(LATE)
     assert handle.retry().code == "undone"
+
+
+def pay(ctx):
+    do("charge")
+    ctx.on_abort(do, "refund").withdraw()
+
+
+@job(kind="confirmations.child")
+def child(ctx, depth: int = 0, continues: bool = False):
+    if continues:
+        ctx.continue_as_new()
+    if depth:
+        ctx.call(child, depth - 1)
+    else:
+        pay(ctx)
+
+
+FINAL_WORK = {
+    "own": pay,
+    "child": lambda ctx: ctx.call(child),
+    "grandchild": lambda ctx: ctx.call(child, 1),
+    "continued child": lambda ctx: ctx.call(child, continues=True),
+}
+
+
+@pytest.mark.parametrize("work", FINAL_WORK.values(), ids=FINAL_WORK)
+def test_fork_repeats_final_work_only_with_confirm(work):
+    handle = start(lambda ctx: [do("quote"), work(ctx), ctx.step("ship", lambda: None)])
+    with pytest.raises(InvalidInput, match=r"would repeat final work.* compensation 'do'"):
+        handle.fork("do#1")
+    handle.fork("ship")
+    drain()
+    assert done.count("charge") == 1
+    client.fork(handle.id, "do#1", confirm=True)
+    drain()
+    assert done.count("charge") == 2

@@ -257,7 +257,9 @@ class IncidentSimulation(Simulation):
                 action()
                 self.settle()
         for cleanup in self.list_failed_cleanups():
-            self.ledger.tell(cleanup.id, f"is RETRIED: {cleanup.retry(budget=Budget(usd=1000)).reason}")
+            self.ledger.tell(
+                cleanup.id, f"is RETRIED: {cleanup.retry(budget=Budget(usd=1000), confirm=True).reason}"
+            )
             self.settle()
         for one in list_jobs():
             self.ledger.require(one.is_finished, one.id, f"remained {one.state}")

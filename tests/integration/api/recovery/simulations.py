@@ -115,7 +115,7 @@ class Simulation:
         replace = self.should_replace(original)
         event = f"({original.state}) is {'REPLACED' if replace else 'FORKED'} from {point}"
         try:
-            handle = original.fork(point, budget=budget, replace=replace)
+            handle = original.fork(point, budget=budget, replace=replace, confirm=True)
         except BelayError as error:
             self.ledger.tell(original.id, f"{event}: refused ({error!s:.60})")
             return None
@@ -136,7 +136,9 @@ class Simulation:
             self.retry_job(self.random.choice(handles))
 
     def retry_job(self, handle):
-        is_done = handle.retry(budget=None if handle.job.budget_usd_micros is None else PLENTY).done
+        is_done = handle.retry(
+            budget=None if handle.job.budget_usd_micros is None else PLENTY, confirm=True
+        ).done
         self.ledger.tell(handle.id, f"is RETRIED{'' if is_done else ': refused'}")
         if is_done:
             self.ledger.note_retry(handle.id)
@@ -147,8 +149,8 @@ class Simulation:
 
     def unfreeze(self, order):
         self.ledger.tell(order.id, "is RESUMED")
-        if not order.retry().done:  # That continues a job that its handler has stopped.
-            order.unfreeze()
+        if not order.retry(confirm=True).done:  # That continues a job that its handler has stopped.
+            order.unfreeze(confirm=True)
 
     def cancel(self):
         if orders := self.list_orders(*INCOMPLETE):
