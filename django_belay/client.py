@@ -287,8 +287,8 @@ def accept_divergence(job_id: int | str, *, confirm: bool = False) -> Controlled
 def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Stop reporting a failed job as a problem, by adding ``"dismissed": true`` to its last error.
 
-    The job stays failed. If it is retried and fails again, it is reported again. A failed cleanup job is pruned only
-    once it is dismissed.
+    The job stays failed. If it is retried and fails again, it is reported again. A cleanup job can also be dismissed
+    if it was cancelled. One that has not done its work is pruned only once it is dismissed.
     """
     return control.apply(Dismiss(), job_id, join=join)
 

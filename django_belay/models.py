@@ -38,8 +38,9 @@ from django_belay.deferred import Deferred, EngineCallback
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
-from django_belay.queries.last_error import IsUnresolved, LastError, LastErrorTime
+from django_belay.queries.last_error import HadWork, IsCleanup, IsUnresolved, LastError, LastErrorTime
 from django_belay.queries.retrying import MayRetry, is_retrying_step
+from django_belay.records.cleanup import can_dismiss
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
 
@@ -164,8 +165,14 @@ def retrying_condition(now: datetime | None = None) -> models.Q:
     return models.Q(models.Case(is_retrying, default=False))
 
 
-#: The condition for failed jobs that are neither dismissed nor expected to fail.
-UNRESOLVED: Final = models.Q(models.Q(state="failed"), IsUnresolved("errors"))
+#: The condition for cleanup jobs that were cancelled before they had done their work. They count as failures.
+CANCELLED_CLEANUP: Final = models.Q(models.Q(state="cancelled"), IsCleanup("kind"), HadWork("errors"))
+UNRESOLVED_FAILURE: Final = models.Q(models.Q(state="failed"), IsUnresolved("errors"))
+UNRESOLVED_CLEANUP: Final = models.Q(CANCELLED_CLEANUP, IsUnresolved("errors"))
+#: The condition for failures that are neither dismissed nor expected.
+UNRESOLVED: Final = UNRESOLVED_FAILURE | UNRESOLVED_CLEANUP
+#: Each of these has its own index, so a query with a limit should read them one by one.
+UNRESOLVED_PARTS: Final = (UNRESOLVED_FAILURE, UNRESOLVED_CLEANUP)
 
 
 class JobQuerySet(ReadOnlyQuerySet):
@@ -213,7 +220,7 @@ class JobQuerySet(ReadOnlyQuerySet):
         return self.filter(state="failed")
 
     def unresolved(self) -> JobQuerySet:
-        """Return the failed jobs that need attention: those that are neither dismissed nor expected to fail."""
+        """Return the failed jobs and cancelled cleanup jobs that are neither dismissed nor expected to fail."""
         return self.filter(UNRESOLVED)
 
     def cancelled(self) -> JobQuerySet:
@@ -340,8 +347,8 @@ class Job(ReadOnlyModel):
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether the job failed and an operator has dismissed that failure."""
-        return self.state == "failed" and error_entry.is_dismissed(self.errors)
+        """Whether an operator has dismissed the job's failure, or the cancellation of a cleanup job."""
+        return can_dismiss(self) and error_entry.is_dismissed(self.errors)
 
     @property
     def budget_usd(self) -> Decimal | None:

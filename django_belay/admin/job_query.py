@@ -19,7 +19,7 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from django_belay._compat.django import CopyOnChainMixin
-from django_belay.models import UNRESOLVED, Job, JobQuerySet, retrying_condition
+from django_belay.models import UNRESOLVED, UNRESOLVED_PARTS, Job, JobQuerySet, retrying_condition
 from django_belay.queries.retrying import MayRetry, MayRetryStep
 
 #: Maximum number of consecutive jobs examined by one scan.
@@ -265,8 +265,8 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         )
         running = _sorted_ids(jobs.filter(state="running"), id_range, limit)
         ids = {job_id for (job_id,) in rows} | set(running)
-        if self.plan.has_unresolved:
-            ids.update(_sorted_ids(jobs.filter(UNRESOLVED), id_range, limit))
+        for part in UNRESOLVED_PARTS if self.plan.has_unresolved else ():
+            ids.update(_sorted_ids(jobs.filter(part), id_range, limit))
         if self.plan.expired_waits:  # Their index starts with the queue.
             waits = jobs.filter(self.plan.expired_waits, queue__in=self.groups.distinct("queue"))
             ids.update(_sorted_ids(waits, id_range, limit))

@@ -12,14 +12,15 @@ from django_belay import conf
 from django_belay._api.formatting import DisplayCount
 from django_belay.exceptions import BelayError
 from django_belay.explanation.requests import unanswered_requests
-from django_belay.models import Approval, Failure, Job, ReadOnlyModel
+from django_belay.models import UNRESOLVED_PARTS, Approval, Failure, Job, ReadOnlyModel
 
 #: Maximum number of jobs that a count examines.
 MAX_EXAMINED: Final = 1_000
 
 
 def _count_failures() -> DisplayCount:
-    count = Job.objects.unresolved().order_by("-finished_at")[: MAX_EXAMINED + 1].count()
+    newest = Job.objects.order_by("-finished_at")
+    count = sum(newest.filter(part)[: MAX_EXAMINED + 1].count() for part in UNRESOLVED_PARTS)
     return DisplayCount(min(count, MAX_EXAMINED), has_more=count > MAX_EXAMINED)
 
 

@@ -288,7 +288,10 @@ class Erase(BaseAction):
 
 @dataclass(frozen=True, kw_only=True)
 class Dismiss(BaseAction):
-    """Mark the last error of a failed job. Nothing else changes, and a later failure adds an unmarked error."""
+    """Mark the last error of a failed job. Nothing else changes, and a later failure adds an unmarked error.
+
+    It also applies to a cancelled cleanup job. See ``records.cleanup.can_dismiss()``.
+    """
 
     name = "dismiss"
     verb = "dismissing"

@@ -10,7 +10,7 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.queries.blocked_jobs import is_mismatched
 from django_belay.records import acceptance
-from django_belay.records.cleanup import COMPENSATING, REPLACED, UNDONE
+from django_belay.records.cleanup import COMPENSATING, REPLACED, UNDONE, can_dismiss
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.shared_budget import shares_budget
@@ -53,7 +53,7 @@ def has_effect(facts: JobFacts, action: str) -> bool:
     """Return whether an action can have an effect on the job. For one that is never suggested, assume so."""
     job = facts.job
     if action == "dismiss":
-        return job.state == "failed" and not job.is_dismissed
+        return can_dismiss(job) and not job.is_dismissed
     if action == "cancel_tree":
         return bool(facts.children.total or job.is_continuation or job.has_continued)
     if job.is_erased:

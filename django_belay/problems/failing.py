@@ -13,7 +13,7 @@ from django_belay._api.timezones import to_utc
 from django_belay.contract.actions import Retry
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
-from django_belay.models import recovered_condition, unfrozen_condition
+from django_belay.models import UNRESOLVED_CLEANUP, UNRESOLVED_PARTS, recovered_condition, unfrozen_condition
 from django_belay.queries.last_error import IsUnresolved
 from django_belay.queries.retrying import MayRetryStep, StepRetry
 from django_belay.records.cleanup import Cancellation
@@ -36,6 +36,7 @@ class FailingKind:
         attempts: The most attempts that one of those jobs or steps has failed.
         has_more: Whether only some of the retrying jobs were read.
         owes_work: Whether they include a cleanup job whose job is still failed or cancelled.
+        cancelled: How many of the ``failed`` jobs are cleanup jobs that were cancelled instead.
     """
 
     kind: str
@@ -46,6 +47,7 @@ class FailingKind:
     has_more: bool = False
     owes_work: bool = False
     queues: set[str] = field(default_factory=set)
+    cancelled: int = 0
 
     @property
     def keeps_retrying(self) -> bool:
@@ -55,7 +57,7 @@ class FailingKind:
 
 def describe_owed_work() -> str:
     return _(
-        "Work remains to be undone. A failed cleanup job is kept until a retry succeeds, "
+        "Work remains to be undone. A failed or cancelled cleanup job is kept until a retry succeeds, "
         "or until you undo the work yourself and dismiss it."
     )
 
@@ -73,15 +75,18 @@ def _owes_work(kind: str, failed: int) -> bool:
 def find_failing_kinds() -> list[FailingKind]:
     """Return the kinds that need attention, those with the most failures first."""
     jobs = stored_jobs().order_by()
-    failed = (
-        jobs.unresolved()
-        .values_list("kind")
-        .annotate(jobs=Count("*"), last=Max("finished_at"), low=Min("queue"), high=Max("queue"))
-    )
-    kinds = {
-        kind: FailingKind(kind, count, to_utc(last), owes_work=_owes_work(kind, count), queues=set(queues))
-        for kind, count, last, *queues in failed
-    }
+    kinds: dict[str, FailingKind] = {}
+    for part in UNRESOLVED_PARTS:
+        groups = jobs.filter(part).values_list("kind")
+        for kind, count, last, *queues in groups.annotate(
+            jobs=Count("*"), last=Max("finished_at"), low=Min("queue"), high=Max("queue")
+        ):
+            item = kinds.setdefault(kind, FailingKind(kind))
+            item.failed += count
+            item.cancelled += count if part is UNRESOLVED_CLEANUP else 0
+            item.last_failure = max(filter(None, (item.last_failure, to_utc(last))), default=None)
+            item.owes_work = _owes_work(kind, item.failed)
+            item.queues.update(queues)
     if registry.extensions:  # Only they mark errors as expected, and reading the errors is slow.
         jobs = jobs.filter(IsUnresolved("errors"))
     # Jobs that are due or running count too, or the problem would end whenever they are tried again.

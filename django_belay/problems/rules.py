@@ -204,7 +204,11 @@ def _mismatched(metrics: Metrics) -> Iterator[Problem]:
 
 def _failing(metrics: Metrics) -> Iterator[Problem]:
     for item in metrics.failing:
-        failed = ngettext("%(count)s %(kind)s job failed.", "%(count)s %(kind)s jobs failed.", item.failed)
+        number = item.failed - item.cancelled
+        failed = ngettext("%(count)s %(kind)s job failed.", "%(count)s %(kind)s jobs failed.", number)
+        cancelled = ngettext(
+            "%(count)s %(kind)s job was cancelled.", "%(count)s %(kind)s jobs were cancelled.", item.cancelled
+        )
         retrying = ngettext(
             "%(count)s %(kind)s job is retrying after errors.",
             "%(count)s %(kind)s jobs are retrying after errors.",
@@ -213,7 +217,11 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         more = DisplayCount(item.retrying, has_more=item.has_more)
         message = " ".join(
             text % {"count": count, "kind": _name(item.kind)}
-            for text, count in ((failed, DisplayCount(item.failed)), (retrying, more))
+            for text, count in (
+                (failed, DisplayCount(number)),
+                (cancelled, DisplayCount(item.cancelled)),
+                (retrying, more),
+            )
             if count
         )
         if item.owes_work:

@@ -48,6 +48,28 @@ class IsUnresolved(ColumnFunc):
     output_field = BooleanField()
 
 
+class IsCleanup(ColumnFunc):
+    """Whether a kind is that of a cleanup job. Each backend has an index with this expression."""
+
+    postgresql = "starts_with(%(expressions)s, '$cleanup:')"
+    sqlite = "(substr(%(expressions)s, 1, 9) = '$cleanup:')"
+    output_field = BooleanField()
+
+
+class HadWork(ColumnFunc):
+    """Whether a cancelled cleanup job still had work to do. See ``records.cleanup.is_unfinished_cleanup()``."""
+
+    postgresql = (
+        "((%(expressions)s @? "
+        """'$[last] ? (@.reason == "the job was retried" || @.reason == "replaced by a fork")') IS NOT TRUE)"""
+    )
+    sqlite = (
+        "(COALESCE(json_extract(%(expressions)s, '$[#-1].reason'), '') "
+        "NOT IN ('the job was retried', 'replaced by a fork'))"
+    )
+    output_field = BooleanField()
+
+
 class FailureKey(ColumnFunc):
     """The text ``exception@location`` of the job's ``FailureGroup``."""
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob, Step
 from django_belay.records.lines import join_line
@@ -43,6 +43,9 @@ NOT_RESUMABLE: Final = (*CLEANED_UP, UNDONE)
 #: The end of the unique key of a cleanup job that runs compensations instead of replaying the job.
 _ABORT: Final = ":abort"
 _HANDLED: Final = CLEANUP + "handled:"
+#: The reasons with which a cleanup job that has nothing to do cancels itself.
+RETRIED_REASON: Final = "the job was retried"
+REPLACED_REASON: Final = "replaced by a fork"
 
 
 class Cancellation(NamedTuple):
@@ -131,6 +134,22 @@ def is_abort_step(name: str) -> bool:
 def is_compensating(job: Job) -> bool:
     """Return whether a job is a cleanup job that runs compensations."""
     return job.kind.startswith(CLEANUP) and (job.unique_key or "").endswith(_ABORT)
+
+
+def is_unfinished_cleanup(kind: str, state: str, errors: JSON) -> bool:
+    """Return whether a job is a cleanup job that has stopped without doing its work, even if that is dismissed.
+
+    ``_is_unfinished_cleanup.sql``, ``belay_x_jobs_owed_idx.sql`` and ``queries.last_error.HadWork`` repeat this.
+    """
+    match state, errors:
+        case "cancelled", [*_, {"reason": reason}] if reason in (RETRIED_REASON, REPLACED_REASON):
+            return False
+    return kind.startswith(CLEANUP) and state in ("failed", "cancelled")
+
+
+def can_dismiss(job: Any) -> bool:
+    """Return whether ``Dismiss`` changes a job, which may be a row or a model. ``dismiss_jobs.sql`` repeats this."""
+    return bool(job.state == "failed" or (job.state == "cancelled" and job.kind.startswith(CLEANUP)))
 
 
 def build_cleanup_job(job: Job) -> NewJob:

@@ -15,7 +15,7 @@ from django_belay.contract.actions import Cancel
 from django_belay.contract.job import JSON, Step
 from django_belay.exceptions import InvalidInput
 from django_belay.records import reserved
-from django_belay.records.cleanup import COMPENSATING, REPLACED, STARTED
+from django_belay.records.cleanup import COMPENSATING, REPLACED, REPLACED_REASON, STARTED
 from django_belay.records.compensations import COMPENSATION, DECLARED, find_undone_step, is_work
 from django_belay.records.reserved import SHARING
 from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
@@ -30,7 +30,7 @@ BLOCKED: Final = SHARING + "blocked:"
 #: The step that shows that the fork has stopped waiting.
 WAITED: Final = SHARING + "waited"
 #: The action that ends a replaced job.
-CANCEL: Final = Cancel(reason="replaced by a fork")
+CANCEL: Final = Cancel(reason=REPLACED_REASON)
 
 
 @dataclass(frozen=True, kw_only=True)

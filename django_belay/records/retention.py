@@ -77,7 +77,7 @@ class ExpiredJob(Protocol):
 
     @property
     def is_failed_cleanup(self) -> bool:
-        """Whether it is a cleanup job that has failed, and either has a fork waiting for it or is still owed.
+        """Whether it is a cleanup job that has failed or was cancelled, and is still owed or has a fork waiting for it.
 
         It is not owed once it is dismissed, or its job has been retried and has succeeded, or is gone.
         """

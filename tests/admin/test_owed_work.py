@@ -6,11 +6,15 @@ import pytest
 from django.urls import reverse
 
 from django_belay import Budget, Cost, client, conf, step
+from django_belay._api.formatting import DisplayCount
+from django_belay.admin.tabs import get_tab_count
 from django_belay.contract.actions import Retry
 from django_belay.contract.state import TERMINAL
 from django_belay.db import storage_for_client
+from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import Fail
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Failure, Job
 from django_belay.problems import find_problems
 from django_belay.records.retention import RetentionPolicy
 from django_belay.testing import drain
@@ -82,6 +86,61 @@ def test_failed_cleanup_is_reported_until_it_is_dismissed(clock, admin_client):
     belay_jobs("dismiss", cleanup.id)
     prune(clock)
     assert (list_failing(), client.list_jobs()) == ([], [])
+
+
+def enqueue_cleanup():
+    """Cancel a job, and return it with its cleanup job, which has not started."""
+    handle = start(offer)
+    handle.cancel()
+    CleanupScanner(storage_for_client().storage).scan(conf.clock().now())
+    [cleanup] = cleanup_jobs()
+    return handle, client.get(cleanup.id)
+
+
+@pytest.mark.parametrize(("action", "work"), [("retry", ["held", "freed"]), ("dismiss", ["held"])])
+def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client, action, work):
+    _, cleanup = enqueue_cleanup()
+    cleanup.cancel()
+    prune(clock)
+    [text] = list_failing()
+    assert "job was cancelled. Work remains to be undone." in text
+    assert [row.pk for row in Job.objects.unresolved()] == [cleanup.id]
+    assert get_tab_count(Failure) == DisplayCount(1)
+    belay_jobs(action, cleanup.id)
+    drain()
+    prune(clock)
+    assert (list_failing(), client.list_jobs(), done) == ([], [], work)
+
+
+def test_cleanup_that_cancels_itself_is_not_owed(clock):
+    handle, cleanup = enqueue_cleanup()
+    handle.retry()
+    drain()
+    assert (cleanup.refresh().state, list_failing()) == ("cancelled", [])
+    prune(clock)
+    assert [one.id for one in client.list_jobs()] == [handle.id]
+
+
+@pytest.mark.parametrize("action", ["retry", "dismiss"])
+def test_fork_waits_for_a_cancelled_cleanup(clock, action):
+    fork = start(offer).fork("hold_room", replace=True)
+    CleanupScanner(storage_for_client().storage).scan(conf.clock().now())
+    [cleanup] = cleanup_jobs()
+    client.cancel(cleanup.id)
+    drain()
+    assert (fork.refresh().state, done) == ("awaiting", ["held"])
+    getattr(client, action)(cleanup.id)
+    drain()
+    clock.advance(60)
+    drain()
+    assert done == (["held", "freed", "held"] if action == "retry" else ["held", "held"])
+
+
+def test_cancelled_fork_that_has_not_started_undoes_the_work_that_it_took_over():
+    fork = start(offer).fork(replace=True)
+    fork.cancel()
+    drain()
+    assert done == ["held", "freed"]
 
 
 @step(cost=Cost(tokens=10))

@@ -64,8 +64,10 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             self.session, lambda transaction: transaction.run("dismiss_jobs", {"ids": list(ids)})
         )
         states = {row[0]: row[1] for row in rows}
+        dismissed = {row[0] for row in rows if row[2]}
         for job_id in ids:
-            if (state := states.get(job_id)) in Dismiss.states:
+            state = states.get(job_id)
+            if job_id in dismissed:
                 yield Controlled(job_id=job_id, state=state)
             else:
                 yield Controlled.missing(job_id) if state is None else Controlled.refused(job_id, state)

@@ -4,12 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_belay.contract.actions import Dismiss, Retry
+from django_belay.contract.actions import Cancel, Dismiss, Retry
 from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL
 from django_belay.engine.supervisor import cleanups
 from django_belay.engine.supervisor.cleanups import CleanupScanner
-from django_belay.records.cleanup import COMPENSATING, Cancellation
+from django_belay.records.cleanup import COMPENSATING, RETRIED_REASON, Cancellation
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep
 from tests.behaviour.operations import ack_job, add_running, claim_one
@@ -84,7 +84,14 @@ def test_cancelled_job_is_kept_as_long_as_its_cleanup_job(store, clock):
     assert prune() == 1
     CleanupScanner(store).scan(clock.now())
     assert prune() == 0
-    cancel(store, clock, store.find_by_unique_key(f"$cleanup:{saga}:1").id)
+    cleanup = store.find_by_unique_key(f"$cleanup:{saga}:1").id
+    cancel(store, clock, cleanup)
+    assert prune() == 0
+    results = store.control(Dismiss(), [saga, cleanup], now=clock.now())
+    assert [(result.code, result.state) for result in results] == [
+        ("wrong_state", "cancelled"),
+        (None, "cancelled"),
+    ]
     assert prune() + prune() == 2
 
 
@@ -119,7 +126,8 @@ def test_failed_cleanup_keeps_its_job_after_a_later_abort(store, clock):
     store.control(Retry(), [saga], now=clock.now())
     cancel(store, clock, saga)
     CleanupScanner(store).scan(clock.now())
-    cancel(store, clock, store.find_by_unique_key(f"$cleanup:{saga}:2").id)
+    later = store.find_by_unique_key(f"$cleanup:{saga}:2").id
+    store.control(Cancel(reason=RETRIED_REASON), [later], now=clock.now())
     assert prune_all(store, clock) == [saga, cleanup]
 
 

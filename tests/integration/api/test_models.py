@@ -12,14 +12,14 @@ import pytest
 from django.contrib.auth.models import Permission
 from django.core.management import call_command
 from django.db import connection, connections, transaction
-from django.db.models import Max
+from django.db.models import Max, Q
 from django.template import Context, Template
 
 from django_belay import models
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
 from django_belay.exceptions import ReadOnly
-from django_belay.models import Job
+from django_belay.models import UNRESOLVED_CLEANUP, UNRESOLVED_FAILURE, Job
 from tests.app import jobs
 from tests.integration.manual_worker import claim, park, run
 
@@ -113,15 +113,18 @@ def test_unresolved() -> None:
     assert list(Job.objects.unresolved()) == failed[:3]
 
 
-def test_unresolved_uses_its_index() -> None:
-    latest = Job.objects.unresolved().filter(finished_at__isnull=False).order_by("-finished_at")[:10]
+@pytest.mark.parametrize(
+    ("part", "index"), [(UNRESOLVED_FAILURE, "jobs_unresolved_idx"), (UNRESOLVED_CLEANUP, "jobs_owed_idx")]
+)
+def test_unresolved_uses_its_indexes(part: Q, index: str) -> None:
+    latest = Job.objects.filter(part, finished_at__isnull=False).order_by("-finished_at")[:10]
     with transaction.atomic():
         if latest.db == "default":
             execute("SET LOCAL enable_sort = off")
             execute("DROP INDEX belay_jobs_prune_idx")  # In an empty table, either index can be cheaper.
         plan = latest.explain()
         transaction.set_rollback(True)
-    assert "jobs_unresolved_idx" in plan
+    assert index in plan
 
 
 def test_job_control_methods() -> None:

@@ -14,7 +14,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail
 from django_belay.records import replacement
-from django_belay.records.cleanup import HELD, INTERRUPTED, REPLACED, STARTED, Cancellation
+from django_belay.records.cleanup import HELD, INTERRUPTED, REPLACED, RETRIED_REASON, STARTED, Cancellation
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.reserved import FORCED, RETRY, UNFROZEN
 from django_belay.records.step_history import read_value
@@ -85,7 +85,7 @@ def _check_cleanup_can_run(cancellation: Cancellation, job: Job, steps: Sequence
     else:  # A cleanup that has started must finish, because a retry cannot continue the job.
         is_wanted = cancellation.continues(started, job.errors)
     if job.state == "succeeded" or not is_wanted:
-        raise Cancel("the job was retried")
+        raise Cancel(RETRIED_REASON)
     if any(step.name == INTERRUPTED for step in steps):
         raise Fail(
             "The job was interrupted outside its steps, so its unfinished cleanup cannot be replayed. "

@@ -21,7 +21,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import report_child_work
 from django_belay.exceptions import Cancel, Snooze
 from django_belay.inputs import InputCodec
-from django_belay.records.cleanup import COMPENSATING, Cancellation
+from django_belay.records.cleanup import COMPENSATING, RETRIED_REASON, Cancellation
 from django_belay.records.compensations import get_recorded
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.run_rules import read_rules
@@ -79,12 +79,12 @@ def _take_over(job_run: DurableRun) -> tuple[list[Step], Sequence[Step]]:
     job = storage.get_job(abort.job_id)
     check_input_not_erased(job.id, job.input)
     if not applies(storage, abort, job):
-        raise Cancel("the job was retried")
+        raise Cancel(RETRIED_REASON)
     settle(job_run.services, job, now)
     marker = NewStep(name=COMPENSATING, value=envelope.encode(abort.number))
     written = storage.put_step(job.id, marker, now=now)
     if written.value != marker.value or written.status.state == "succeeded":
-        raise Cancel("the job was retried")
+        raise Cancel(RETRIED_REASON)
     if not is_terminal(written.status.state):  # It was retried at the same moment, and stops at the marker.
         raise Snooze(now + timedelta(seconds=job_run.services.options.sweep_interval_s))
     declarations = take_compensations(storage, job.id, now)

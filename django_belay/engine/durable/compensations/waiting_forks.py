@@ -15,7 +15,13 @@ from django_belay.engine.durable.compensations.scheduling import enqueue_cleanup
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.run import Halt
 from django_belay.exceptions import Cancel, JobNotFound
-from django_belay.records.cleanup import COMPENSATING, STARTED, Cancellation, find_current_keys
+from django_belay.records.cleanup import (
+    COMPENSATING,
+    STARTED,
+    Cancellation,
+    find_current_keys,
+    is_unfinished_cleanup,
+)
 from django_belay.records.final_work import advise_fork
 from django_belay.records.lines import get_serial_key
 from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
@@ -37,7 +43,7 @@ def find_wait(job_run: DurableRun) -> Awaiting | None:
     if obstacle is None:
         steps.record(WAITED, None)
         return None
-    has_failed = obstacle.state == "failed"
+    has_failed = is_unfinished_cleanup(obstacle.kind, obstacle.state, obstacle.errors)
     key = get_serial_key(job_run.job.meta)
     if key and key == get_serial_key(obstacle.meta) and (has_failed or obstacle.state == "held"):
         raise Halt(
@@ -121,11 +127,16 @@ def _iter_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:
         latest = Cancellation.latest(job.id, job.errors)
         keys = [key for key in keys if key not in (latest.key, latest.abort_key)]
     for cleanup in (*map(storage.find_by_unique_key, keys), *(_find_job(job_run, pk) for pk in ids)):
-        if cleanup is None or cleanup.state in ("succeeded", "cancelled"):
+        if cleanup is None or _is_settled(cleanup):
             continue
-        is_given_up = cleanup.state == "failed" and is_dismissed(cleanup.errors)
-        if not (is_given_up or storage.find_signal([job_scope(cleanup.id)], STOPPED)):
+        if not (storage.find_signal([job_scope(cleanup.id)], STOPPED)):
             yield cleanup
+
+
+def _is_settled(cleanup: Job) -> bool:
+    if is_unfinished_cleanup(cleanup.kind, cleanup.state, cleanup.errors):
+        return is_dismissed(cleanup.errors)
+    return is_terminal(cleanup.state)
 
 
 def _iter_shared_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:

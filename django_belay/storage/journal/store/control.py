@@ -25,6 +25,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records import cancel_requests, resumption
+from django_belay.records.cleanup import can_dismiss
 from django_belay.records.erasure import ERASED
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.reserved import (
@@ -84,7 +85,9 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
         row = txn.find(links[-1] if links else job_id)
         if row is None:
             results[job_id] = Controlled.missing(job_id)
-        elif row["state"] not in action.states:
+        elif isinstance(action, Dismiss) and can_dismiss(row_to_job(row)):
+            txn.edit(row)["errors"] = mark_dismissed(row["errors"])
+        elif isinstance(action, Dismiss) or row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
         elif isinstance(action, Update) and row["state"] not in action.get_states():
             results[job_id] = Controlled.not_updated(action, job_id, row["state"])
@@ -100,8 +103,6 @@ def apply_action(action: Action, job_ids: Sequence[int], txn: Transaction) -> li
         elif isinstance(action, Erase):
             erase(txn, links)
             results[job_id] = Controlled(job_id=job_id, state=row["state"])
-        elif isinstance(action, Dismiss):
-            txn.edit(row)["errors"] = mark_dismissed(row["errors"])
         elif isinstance(action, Update):
             _update(txn, row, action.get_columns())
         else:

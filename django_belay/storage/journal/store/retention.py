@@ -17,7 +17,13 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import TERMINAL, State
 from django_belay.contract.uniqueness import window_ends_at
-from django_belay.records.cleanup import COMPENSATING, NEEDED, Cancellation, list_cleanup_keys
+from django_belay.records.cleanup import (
+    COMPENSATING,
+    NEEDED,
+    Cancellation,
+    is_unfinished_cleanup,
+    list_cleanup_keys,
+)
 from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import Inbox, get_first_id, has_continued
 from django_belay.records.reserved import CLEANUP, STOPPED
@@ -221,12 +227,12 @@ class _Candidate:
     @property
     def is_failed_cleanup(self) -> bool:
         memory, job = self._memory, self._job
-        if job.state != "failed" or not (job.unique_key or "").startswith(CLEANUP):
+        if job.state not in RETRIABLE or not (job.unique_key or "").startswith(CLEANUP):
             return False
         row = memory.read(job.id, job.key)
         is_awaited = bool(memory.indexes.waiting.get((job_scope(job.id), STOPPED)))
         abort = Cancellation.handled_by(row["kind"], job.unique_key)
-        if abort is None:
+        if abort is None or not is_unfinished_cleanup(row["kind"], job.state, row["errors"]):
             return False
         is_obsolete = memory.get_state(abort.job_id) in (None, "succeeded")
         return is_awaited or not (is_obsolete or is_dismissed(row["errors"]))

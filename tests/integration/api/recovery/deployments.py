@@ -164,7 +164,7 @@ class DeploymentSimulation(Simulation):
         if frozen := self.list_orders("paused"):
             for order in frozen:
                 self.ledger.tell(order.id, "is RESUMED")
-            call_command("belay_jobs", "unfreeze", "--auto-frozen", stdout=StringIO())
+            call_command("belay_jobs", "unfreeze", "--auto-frozen", "--confirm", stdout=StringIO())
 
     def cancel_order(self, order, *, tree=False):
         for one in self.list_orders():

@@ -25,7 +25,7 @@ WITH page AS MATERIALIZED (
                WHERE c.unique_key = replace(s.name, 'handled', j.id::text) LIMIT 1) END
             LIMIT 1
          ) END AS has_cleanup,
-         CASE WHEN j.state = 'failed' AND starts_with(j.kind, '$cleanup:') AND starts_with(j.unique_key, '$cleanup:')
+         CASE WHEN {is_unfinished_cleanup} AND starts_with(j.unique_key, '$cleanup:')
               THEN j.errors #> '{-1,dismissed}' IS DISTINCT FROM 'true' AND (
            SELECT a.state <> 'succeeded' FROM belay_jobs AS a
             WHERE a.id = substring(j.unique_key FROM '^.cleanup:([0-9]{1,18}):')::bigint
