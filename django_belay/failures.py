@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 import orjson
 from django.db.models import F, Q
 
-from django_belay import bulk, client, conf
+from django_belay import client, conf
+from django_belay._api import control
 from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
@@ -20,10 +21,9 @@ from django_belay.contract.outcome import HANDLER_STEP
 from django_belay.db import storage_for_client
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job, Step, retrying_condition
+from django_belay.models import Job, Step
 from django_belay.queries.last_error import ErrorSummary, LastError
 from django_belay.queries.retrying import current_errors
-from django_belay.records.erasure import ERASED
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import CHILD_FAILURES
 from django_belay.records.step_history import unwrap
@@ -40,6 +40,8 @@ __all__ = ["FailureGroup", "Failures", "group_failures"]
 MAX_JOBS: Final = 2_000
 #: Counting stops at this number of retrying jobs in all queues.
 MAX_RETRYING: Final = 100_000
+#: The number of IDs in one query.
+BATCH: Final = 500
 #: A search ignores further words.
 MAX_WORDS: Final = 20
 #: The longest period that a group's trend covers, and the number of parts into which it is divided.
@@ -220,8 +222,8 @@ def read_skips(storage: Storage, ids: Sequence[int], *, root_id: int | None = No
     jobs = stored_jobs().order_by().alias(step=LastError("errors", part=HANDLER_STEP))
     suspects = jobs.filter(Q(parent_id__isnull=False) | ~Q(step="")).values_list("pk", flat=True)
     skips: dict[int, Skip] = {}
-    for start in range(0, len(ids), bulk.BATCH):
-        if found := list(suspects.filter(pk__in=ids[start : start + bulk.BATCH])):
+    for start in range(0, len(ids), BATCH):
+        if found := list(suspects.filter(pk__in=ids[start : start + BATCH])):
             resumable = JobFilter(ids=found, states=("failed", "cancelled", "paused", "ready"))
             rows = storage.list_jobs(resumable, limit=len(found))
             skips |= find_skips(storage, rows, root_id=root_id)
@@ -230,19 +232,7 @@ def read_skips(storage: Storage, ids: Sequence[int], *, root_id: int | None = No
 
 def retry_now(action: Retry, ids: Collection[int]) -> list[Controlled]:
     """Retry failed and cancelled jobs, except erased ones. Without a new budget, also make retrying jobs due."""
-    ids, retrying, erased = list(ids), set[int](), []
-    for start in range(0, len(ids), bulk.BATCH):
-        jobs = stored_jobs().filter(pk__in=ids[start : start + bulk.BATCH]).order_by()
-        erased += jobs.filter(input=ERASED).values_list("pk", "state")
-        retrying.update(
-            () if action.has_budget else jobs.filter(retrying_condition()).values_list("pk", flat=True)
-        )
-    results = [Controlled(job_id=job_id, state=state, reason=PAYLOAD_ERASED) for job_id, state in erased]
-    if retrying:
-        results += bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
-    if others := set(ids).difference(dict(erased), retrying):
-        results += bulk.apply(action, bulk.where(ids=others))
-    return results
+    return control.run(action, list(ids))
 
 
 def report_cancelled_again(result: Controlled) -> Controlled:
@@ -258,8 +248,8 @@ def find_cancelled_dependents(ids: Sequence[int]) -> list[JobRow]:
 def find_workflows(ids: Sequence[int]) -> list[str]:
     """Return the IDs of the workflows that these jobs belong to."""
     workflow_ids: set[str] = set()
-    for start in range(0, len(ids), bulk.BATCH):
-        members = stored_jobs().filter(pk__in=ids[start : start + bulk.BATCH], workflow_id__isnull=False)
+    for start in range(0, len(ids), BATCH):
+        members = stored_jobs().filter(pk__in=ids[start : start + BATCH], workflow_id__isnull=False)
         workflow_ids.update(members.order_by().values_list("workflow_id", flat=True))
     return sorted(workflow_ids)
 
@@ -282,8 +272,8 @@ def list_generations(jobs: Any, *job_ids: int, limit: int | None = None) -> list
 
 
 def _read_children(jobs: Any, parent_ids: Sequence[int], limit: int | None) -> Iterator[Job]:
-    for start in range(0, len(parent_ids), bulk.BATCH):
-        ids = parent_ids[start : start + bulk.BATCH]
+    for start in range(0, len(parent_ids), BATCH):
+        ids = parent_ids[start : start + BATCH]
         records = Step.objects.using(jobs.db).filter(job_id__in=ids, name__startswith=CHILD_FAILURES)
         handled = {pk for value in records.values_list("value", flat=True) for pk in read_failed_ids(value)}
         children = jobs.filter(parent_id__in=ids, state__in=Retry.states).defer("input", "result")

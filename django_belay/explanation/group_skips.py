@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from django.utils.translation import gettext as _
 
+from django_belay._actions import Risk
 from django_belay.exceptions import BelayError
 from django_belay.storage.base.group_skips import Skip, find_skips
 
@@ -42,3 +43,38 @@ def describe_skip(skip: Skip, style: Style) -> str:
         "Resume it only if that step undid nothing."
     )
     return style.format(text, name=style.name(str(skip.handler_step)))
+
+
+def describe_risk(risk: Risk, style: Style) -> str:
+    match risk.code:
+        case "ancestor_undone":
+            text = _(
+                "It belongs to job {id}, whose compensations are due or have started. "
+                "Resume it only if it is independent of that job."
+            )
+        case "handler_step" if risk.job_id is not None:
+            text = _(
+                "It belongs to job {id}. That job, or one of its child jobs, called step {name} while handling its error. "
+                "Resume this job only if that step undid nothing."
+            )
+        case "handler_step":
+            text = _(
+                "It, or one of its child jobs, called step {name} while handling its error. "
+                "Resume it only if that step undid nothing."
+            )
+        case "owed_undo":
+            text = _(
+                "The cleanup of job {id} is unfinished, and needs this job. Its remaining undos may never run."
+            )
+        case "undoes_ancestor":
+            text = _(
+                "It belongs to job {id}, which may fail without it. That job’s work would then be undone."
+            )
+        case "result_needed":
+            text = _("Its parent or its workflow is unfinished. A job that then reads its result fails.")
+        case "waiting":
+            text = _(
+                "It is waiting. At the new time its wait times out, even if it had no timeout. The job may then "
+                "fail and have its work undone, and an approval request counts as unanswered."
+            )
+    return style.format(text, id=style.name(str(risk.job_id)), name=style.name(str(risk.step)))

@@ -10,9 +10,11 @@ UNDONE_REASON: Final = "its work was undone"
 HANDLER_REASON: Final = "its exception handler"
 ERASED_REASON: Final = "the payload was erased"
 UNCONFIRMED_REASON: Final = "a call has had no result for over a day"
+CANCELLED_AGAIN: Final = "a dependency is still failed or cancelled"
 #: The starts of the reasons to skip a job of a group.
 ANCESTOR_REASON: Final = "the compensations of its ancestor"
 HANDLER_STEP_REASON: Final = HANDLER_REASON + ", or a related job's, called step"
+SIDE_EFFECT_REASON: Final = "that could"
 WAITING_REASON: Final = "it is waiting, and a new time would make its wait time out"
 #: The number of calls that a reason names.
 MAX_CALLS: Final = 5

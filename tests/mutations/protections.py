@@ -954,8 +954,8 @@ PROTECTIONS: Final = (
     Protection(
         "bulk: an action runs when it is called",
         "bulk.py",
-        "return list(apply(Erase(), jobs, limit=limit))",
-        "return apply(Erase(), jobs, limit=limit)",
+        "return [item.result for item in items]",
+        "return (item.result for item in items)",
         "tests/integration/api/test_action_table.py::test_bulk_has_a_function_that_acts_even_if_its_result_is_unused",
     ),
     Protection(

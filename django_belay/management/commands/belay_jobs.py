@@ -1,17 +1,19 @@
 from __future__ import annotations
 
 import heapq
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import MISSING, fields, replace
 from itertools import chain, islice, product
 from typing import Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
+from django.template.defaultfilters import pluralize
 from django.utils import translation
 
-from django_belay import bulk, client, conf, failures
+from django_belay import client, conf, failures
+from django_belay._actions import Item, Request, execute, find_dependents, plan
 from django_belay._api import control, divergences
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import prepare_fork
@@ -19,13 +21,10 @@ from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Ret
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
 from django_belay.contract.state import FROZEN, STATES, format_state, to_stored_state
-from django_belay.db import storage_for_client
-from django_belay.deferred import Deferred
-from django_belay.exceptions import BelayError, JobNotFound
+from django_belay.exceptions import JobNotFound
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.final_work import describe_repeated
-from django_belay.explanation.group_skips import describe_skip
-from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, find_old_calls
+from django_belay.explanation.group_skips import describe_risk
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
@@ -42,12 +41,8 @@ from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records import acceptance
 from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.messages import has_continued
-from django_belay.records.retry_reasons import ANCESTOR_REASON, HANDLER_STEP_REASON
-from django_belay.records.unfreezing import is_frozen_by_handler
 from django_belay.registry import registry
-from django_belay.storage.base import Controlled, JobFilter
-from django_belay.storage.base.group_retries import narrow_skips
-from django_belay.storage.base.group_skips import Skip, find_skips
+from django_belay.storage.base import Controlled
 
 COLUMNS = ("id", "state", "kind", "queue", "priority", "attempt", "inserted", "ready", "last error")
 MAX_EVENTS = 10_000
@@ -120,9 +115,8 @@ class Command(PrintingCommand):
             help="Show the divergence that froze a job, and let the job continue past it.",
         )
         accept_parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
-        accept_parser.add_argument(
-            "--no-input", "--noinput", action="store_true", help="Don't ask for confirmation."
-        )
+        _add_no_input(accept_parser)
+        _add_confirm(accept_parser)
         for name, action in SUBCOMMANDS.items():
             subparser = actions.add_parser(name, help=action.summary)
             subparser.add_argument(
@@ -137,6 +131,7 @@ class Command(PrintingCommand):
                 "--limit", type=arguments.positive_int, help="The maximum number of jobs to change."
             )
             output.add_dry_run(subparser)
+            _add_no_input(subparser)
             output.add_format(subparser)
             _add_parameters(subparser, action)
 
@@ -215,14 +210,13 @@ class Command(PrintingCommand):
             )
         difference = acceptance.find_divergence(job) or ""
         self.stdout.write(output.printable(f"Job {job.id} ({job.kind}) diverged. {difference}"))
-        self._warn_about_undone(Unfreeze(), [job.id])
-        old_calls = _find_old_calls(Unfreeze(), {"ids": [job.id]}, [job.id], ())
-        with translation.override("en"):
-            if text := describe_old_calls(old_calls, Style()):
-                arguments.warn(self.stderr, text)
-        if not options["no_input"]:
+        [item] = plan(Request(Unfreeze(confirm=options["confirm"]), is_group=False), [job.id])
+        self._warn_about_risks([item])
+        if item.done and not options["no_input"]:
             _confirm("Type 'yes' to let the job continue past this divergence: ")
-        result = divergences.accept(job.id, seen=acceptance.name_record(difference))
+        result = divergences.accept(
+            job.id, seen=acceptance.name_record(difference), confirm=options["confirm"]
+        )
         if isinstance(result, Controlled) and not result.done:
             raise CommandError(f"Job {job.id} was not changed, because {result.reason}.")
         self.stdout.write(f"Accepted the divergence of job {job.id}.")
@@ -238,66 +232,78 @@ class Command(PrintingCommand):
             )
         if options.get("children") and not options["ids"]:
             raise CommandError("--children requires job IDs.")
-        action = _build_action(self.stderr, options)
-        ids = _list_ids(options)
-        # Look first, because a worker may answer a call as soon as its job is ready.
-        old_calls = _find_old_calls(action, options, ids, filters)
-        self._warn_about_undone(action, ids[: options["limit"]])
-        results = (
-            _change_by_filter(action, options, filters)
-            if any(filters)
-            else _change_by_id(action, options, ids)
+        action, name, limit = _build_action(self.stderr, options), options["action"], options["limit"]
+        given = _list_ids(options)
+        # Whoever pipes IDs in has not chosen each job, however few there are.
+        is_group = len(given) != 1 or STDIN in options["ids"]
+        request = Request(action, is_group, children=options.get("children", False))
+        ids = _find_ids(action, filters, limit) if any(filters) else given[:limit]
+        if options["dry_run"]:
+            items = plan(request, ids)
+        else:
+            items = execute(request if is_group else self._accept_risk(request, given, options), ids)
+        results = chain(
+            (_Result(item, options["dry_run"]) for item in items),
+            (_Result(_skip_over_limit(job_id), False) for job_id in (given[limit:] if limit else ())),
         )
-        written = self.write_results("jobs", results, options["action"])
-        self._warn_about_keys(old_calls, written)
-        if any(filters):
-            self._explain_skips(options["action"], written)
-        if isinstance(action, Retry):
-            self._warn_about_dependents([result.id for result in written if result.status == "done"])
-            if any(result.status == "skipped" and result.state == "ready" for result in written):
-                arguments.warn(
-                    self.stderr, "To run a ready job sooner, use: belay_jobs reschedule ID --at now"
-                )
-        missing = [result.id for result in written if result.state is None]
-        if missing:
+        written = [result.item for result in self.write_results("jobs", results, name)]
+        if options["dry_run"]:
+            self._summarize_plan(written)
+        self._advise(name, written)
+        if missing := [item.job_id for item in written if item.state is None]:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
 
-    def _warn_about_undone(self, action: Action, ids: Sequence[int]) -> None:
-        """Warn about the jobs that a filter would have skipped."""
-        if not (ids and isinstance(action, Retry | Unfreeze)):
-            return
-        with suppress(BelayError), translation.override("en"):  # A warning must not stop the action.
-            wait_for_index()
-            for skip in failures.read_skips(storage_for_client().storage, ids).values():
-                if skip.state in action.states or (skip.state == "paused" and skip.handler_step):
-                    arguments.warn(self.stderr, f"Job {skip.job_id}: {describe_skip(skip, Style())}")
+    def _accept_risk(self, request: Request, ids: Sequence[int], options: Mapping[str, Any]) -> Request:
+        """Tell the person the consequence for the one job, and ask at a terminal whether to go on."""
+        items = list(plan(request, ids))
+        self._warn_about_risks(items)
+        accepted = [item.risk.code for item in items if item.done and item.risk]
+        if accepted and not options["no_input"] and sys.stdin.isatty():
+            _confirm("Type 'yes' to continue: ")
+        return replace(request, accepted=accepted)
 
-    def _explain_skips(self, name: str, written: Sequence[_Result]) -> None:
-        """Give one command for the jobs of each handler's step. The others must be judged one by one."""
+    def _warn_about_risks(self, items: Iterable[Item]) -> None:
+        with translation.override("en"):
+            for item in items:
+                if item.done and item.risk:
+                    arguments.warn(self.stderr, f"Job {item.job_id}: {describe_risk(item.risk, Style())}")
+
+    def _summarize_plan(self, items: Sequence[Item]) -> None:
+        self._warn_about_risks(items)
+        effects = _describe_effects(sum(item.undos for item in items), sum(item.children for item in items))
+        if effects and self.format == "text":
+            self.stdout.write(f"In total, this {effects}.")
+
+    def _advise(self, name: str, items: Sequence[Item]) -> None:
+        """Say how to change the jobs that were skipped or left out."""
         by_step: defaultdict[str, list[str]] = defaultdict(list)
-        for result in written:
-            if result.reason and result.reason.startswith(HANDLER_STEP_REASON):
-                by_step[result.reason].append(str(result.id))
+        for item in items:
+            if item.code == "handler_step":
+                by_step[str(item.reason)].append(str(item.job_id))
         for reason, ids in by_step.items():
             advice = f"If that step undid nothing, use belay_jobs retry ID for each of: {' '.join(ids)}"
             arguments.warn(self.stderr, f"Each of these jobs was skipped because {reason}. {advice}")
-        if any((result.reason or "").startswith(ANCESTOR_REASON) for result in written):
-            text = f"If a skipped job is independent of its ancestor, use: belay_jobs {name} ID"
-            arguments.warn(self.stderr, text)
-
-    def _warn_about_keys(self, old_calls: Mapping[int, Sequence[str]], written: Sequence[_Result]) -> None:
-        changed = {result.id for result in written if result.status != "skipped"}
-        found = {job_id: calls for job_id, calls in old_calls.items() if job_id in changed}
-        with translation.override("en"):
-            if text := describe_old_calls(found, Style()):
-                arguments.warn(self.stderr, text)
-
-    def _warn_about_dependents(self, retried: list[int]) -> None:
-        if ids := [str(row.id) for row in failures.find_cancelled_dependents(retried)]:
-            text = (
-                f"Dependent workflow jobs stay cancelled. To run them, use: belay_jobs retry {' '.join(ids)}"
+        if any(item.risk and item.code == item.risk.code != "handler_step" for item in items):
+            arguments.warn(
+                self.stderr, f"To change a skipped job anyway, give only its ID: belay_jobs {name} ID"
             )
+        if any(item.code == "unconfirmed" for item in items):
+            arguments.warn(self.stderr, "Once you have checked with the service, add --confirm.")
+        if name != Retry.name:
+            return
+        if dependents := " ".join(str(row.id) for row in find_dependents(items)):
+            text = f"Dependent workflow jobs stay cancelled. To run them, use: belay_jobs retry {dependents}"
             arguments.warn(self.stderr, text)
+        if any(item.code == "wrong_state" and item.state == "ready" for item in items):
+            arguments.warn(self.stderr, "To run a ready job sooner, use: belay_jobs reschedule ID --at now")
+
+
+def _add_no_input(parser: CommandParser) -> None:
+    parser.add_argument("--no-input", "--noinput", action="store_true", help="Don't ask before going on.")
+
+
+def _add_confirm(parser: CommandParser) -> None:
+    parser.add_argument("--confirm", action="store_true", help=fields(Unfreeze)[0].metadata["help"])
 
 
 def _confirm(question: str) -> None:
@@ -321,6 +327,7 @@ def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
         parser.add_argument(
             "--children", action="store_true", help="First retry the jobs' failed and cancelled child jobs."
         )
+        _add_confirm(parser)
     elif action is Reschedule:
         parser.add_argument(
             "--at",
@@ -350,8 +357,8 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
     if action is Retry:
         return Retry.with_budget(
             _parse_budget(options),
-            force=_names_one_job(options),
             after_compensations=options["after_compensations"],
+            confirm=options["confirm"],
         )
     if action is Reschedule:
         return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
@@ -379,28 +386,44 @@ def _parse_budget(options: Mapping[str, Any]) -> Budget | None:
 
 
 class _Result(NamedTuple):
-    """The result of an action on one job. ``state`` is ``None`` if the job does not exist."""
+    item: Item
+    is_plan: bool
 
-    id: int
-    status: str
-    reason: str | None
-    state: str | None
+    @property
+    def status(self) -> str:
+        if not self.item.done:
+            return "skipped"
+        if self.is_plan:
+            return "would be done"
+        return (
+            "done after commit" if self.item.is_deferred else "requested" if self.item.requested else "done"
+        )
+
+    @property
+    def reason(self) -> str | None:
+        return "no such job" if self.item.code == "not_found" else self.item.reason
 
     def as_json(self) -> dict[str, Any]:
-        return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
+        item = self.item
+        effects = {"undos": item.undos, "children": item.children} if item.undos or item.children else {}
+        return {"id": item.job_id, "what": self.status, "reason": self.reason, "state": item.state, **effects}
 
     def as_text(self, action: str) -> str:
         reason = f"state is {FROZEN}" if self.reason == "state is paused" else self.reason
-        return f"Job {self.id}: {action} {self.status}{f': {reason}' if reason else ''}"
+        detail = reason or _describe_effects(self.item.undos, self.item.children)
+        return f"Job {self.item.job_id}: {action} {self.status}{f': {detail}' if detail else ''}"
+
+
+def _describe_effects(undos: int, children: int) -> str:
+    effects = (
+        undos and f"runs {undos:,} undo{pluralize(undos)}",
+        children and f"leaves {children:,} child job{pluralize(children)} unfinished",
+    )
+    return " and ".join(effect for effect in effects if effect)
 
 
 def _parse_ids(text: str) -> list[int] | str:
     return text if text == STDIN else parse_ids(text)
-
-
-def _names_one_job(options: Mapping[str, Any]) -> bool:
-    """Return whether a person has chosen one job. Several IDs, or those on standard input, are a group for a retry."""
-    return STDIN not in (options["ids"] or ()) and len(_list_ids(options)) == 1
 
 
 def _list_ids(options: Mapping[str, Any]) -> list[int]:
@@ -413,113 +436,17 @@ def _list_ids(options: Mapping[str, Any]) -> list[int]:
     return list(dict.fromkeys(ids))
 
 
-def _find_old_calls(
-    action: Action, options: Mapping[str, Any], given: Sequence[int], filters: Sequence[Mapping[str, Any]]
-) -> dict[int, list[str]]:
-    """Return the unanswered calls with old idempotency keys that the action may repeat, by job ID."""
-    if not isinstance(action, Retry | Unfreeze):
-        return {}
-    now, ids = conf.clock().now(), list(given)
-    children = isinstance(action, Unfreeze) or options["children"]
-    with suppress(BelayError):  # A warning must not stop the action.
-        for criteria in () if options["ids"] else filters:
-            jobs = _filter_models({"states": sorted(action.states), **criteria})[0]
-            ids += jobs.filter(inserted_at__lt=now - KEY_LIFETIME).order_by().values_list("pk", flat=True)
-        return find_old_calls(failures.stored_jobs(), ids, now, children=children)
-    return {}
+def _skip_over_limit(job_id: int) -> Item:
+    try:
+        result = Controlled(job_id=job_id, state=client.get(job_id).job.state, reason="over the --limit")
+    except JobNotFound:
+        result = Controlled.missing(job_id)
+    return Item(result=result)
 
 
-def _change_by_id(action: Action, options: Mapping[str, Any], ids: Sequence[int]) -> Iterator[_Result]:
-    skips: dict[int, Skip] = {}
-    if isinstance(action, Retry) and not action.force:
-        storage = storage_for_client().storage
-        rows = (
-            storage.list_jobs(JobFilter(ids=ids, states=("failed", "cancelled")), limit=len(ids))
-            if ids
-            else []
-        )
-        skips = narrow_skips(storage, action, set(ids), find_skips(storage, rows))
-    for index, job_id in enumerate(ids):
-        try:
-            handle = client.get(job_id)
-            if options["limit"] is not None and index >= options["limit"]:
-                yield _Result(job_id, "skipped", "over the --limit", handle.state)
-            elif job_id in skips:
-                yield _to_result(action, skips[job_id].result)
-            elif options["dry_run"]:
-                if options.get("children") and handle.state in action.states:
-                    wait_for_index()
-                    for child in chain(
-                        *reversed(failures.list_generations(failures.stored_jobs(), handle.job.id))
-                    ):
-                        yield _Result(child.pk, "would be done", None, child.state)
-                is_rerun = isinstance(action, Retry) and action.force and is_frozen_by_handler(handle.job)
-                yield _preview(handle, action.states | {"paused"} if is_rerun else action.states)
-            elif isinstance(action, Retry) and options["children"]:
-                yield from (_to_result(action, one) for one in failures.retry_with_children(action, job_id))
-            elif isinstance(result := control.apply(action, job_id), Deferred):
-                yield _Result(job_id, "done after commit", None, handle.state)  # In a caller's transaction.
-            else:
-                yield _to_result(action, result)
-        except JobNotFound:
-            yield _Result(job_id, "skipped", "no such job", None)
-
-
-def _change_by_filter(
-    action: Action, options: Mapping[str, Any], filters: list[dict[str, Any]]
-) -> Iterator[_Result]:
-    filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
-    has_retrying = any(map(_is_retrying, filters))
-    matches = _find(filters, limit=options["limit"])
-    if options["state"]:
-        matches = (handle for handle in matches if not has_continued(handle.job))
-    states = action.states | {"ready"} if has_retrying and isinstance(action, Retry) else action.states
-    if options["dry_run"]:
-        for handle, skip in _pair_with_skips(action, states, matches):
-            yield _preview(handle, states) if skip is None else _to_result(action, skip)
-        return
-    results: Iterable[Controlled] = ()
-    if len(filters) == 1 and not _needs_models(filters[0]):
-        results = bulk.apply(action, bulk.where(**filters[0]), limit=options["limit"])
-    else:
-        skips = {handle.id: skip for handle, skip in _pair_with_skips(action, states, matches)}
-        yield from (_to_result(action, skip) for skip in skips.values() if skip is not None)
-        ids = [job_id for job_id, skip in skips.items() if skip is None]
-        if has_retrying and isinstance(action, Retry):
-            results = failures.retry_now(action, ids)
-        elif ids:
-            results = bulk.apply(action, bulk.where(ids=ids))
-    yield from (_to_result(action, result) for result in results)
-
-
-def _pair_with_skips(
-    action: Action, states: frozenset[str], handles: Iterator[JobHandle]
-) -> Iterator[tuple[JobHandle, Controlled | None]]:
-    """Yield each job of a group, with its result if the action skips it. Those that it may skip come last."""
-    storage = storage_for_client().storage
-    ids, skips, undecided = set[int](), dict[int, Skip](), list[JobHandle]()
-    while page := list(islice(handles, PAGE)):
-        rows = [one.job for one in page if isinstance(action, Retry | Unfreeze) and one.job.state in states]
-        skips |= find_skips(storage, rows)
-        ids.update(row.id for row in rows)
-        undecided += (one for one in page if one.id in skips)
-        yield from ((one, None) for one in page if one.id not in skips)
-    if isinstance(action, Retry):
-        skips = narrow_skips(storage, action, ids, skips)
-    yield from ((one, skips[one.id].result if one.id in skips else None) for one in undecided)
-
-
-def _preview(handle: JobHandle, states: frozenset[str]) -> _Result:
-    if handle.state not in states:
-        return _Result(handle.id, "skipped", f"state is {handle.state}", handle.state)
-    return _Result(handle.id, "would be done", None, handle.state)
-
-
-def _to_result(action: Action, result: Controlled) -> _Result:
-    if isinstance(action, Retry):
-        result = failures.report_cancelled_again(result)
-    status = "requested" if result.requested else "done" if result.done else "skipped"
-    return _Result(result.job_id, status, result.reason, result.state)
+def _find_ids(action: Action, filters: Sequence[Mapping[str, Any]], limit: int | None) -> Iterator[int]:
+    matches = _find([{"states": sorted(action.states), **criteria} for criteria in filters], limit=None)
+    return islice((handle.id for handle in matches if not has_continued(handle.job)), limit)
 
 
 def _add_filters(parser: CommandParser) -> None:

@@ -4,26 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Retry, Unfreeze
 from django_belay.contract.job import Job, Step
 from django_belay.records import unfreezing
 from django_belay.records.erasure import ERASED
-from django_belay.records.messages import get_first_id
 from django_belay.records.old_keys import KEY_LIFETIME, list_old_calls
-from django_belay.records.reserved import CHILD_FAILURES, SPAWN
+from django_belay.records.reserved import SPAWN
 from django_belay.records.resumption import find_frozen_refusal
 from django_belay.records.retry_reasons import describe_unconfirmed
-from django_belay.records.step_history import read_value
 from django_belay.storage.base import Controlled, JobFilter
-from django_belay.storage.base.group_retries import can_retry
+from django_belay.storage.base.retries import BATCH, find_retry_refusal, iter_aborted_children
 
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage
-
-#: The number of jobs in one read.
-BATCH: Final = 500
 
 
 def reject_unconfirmed(
@@ -37,7 +32,7 @@ def reject_unconfirmed(
             calls = [(job.id, call) for call in list_old_calls(steps, now) if _resumes(action, job)]
             if _resumes_children(action, job):
                 calls += _iter_child_calls(storage, job, steps, now)
-            if calls and not _has_other_refusal(storage, action, job):
+            if calls and not _has_other_refusal(storage, action, job, steps):
                 yield Controlled(job_id=job.id, state=job.state, reason=describe_unconfirmed(job.id, calls))
 
 
@@ -58,12 +53,12 @@ def _resumes_children(action: Retry | Unfreeze, job: Job) -> bool:
     return unfreezing.has_accident(job) or unfreezing.has_mismatch(job)
 
 
-def _has_other_refusal(storage: Storage, action: Retry | Unfreeze, job: Job) -> bool:
+def _has_other_refusal(storage: Storage, action: Retry | Unfreeze, job: Job, outline: Sequence[Step]) -> bool:
     """Return whether the job would be refused even with ``confirm``, so that asking for it would mislead."""
     if isinstance(action, Unfreeze):
         return False
     if job.state in Retry.states:
-        return not can_retry(storage, action, job)
+        return find_retry_refusal(storage, action, job, outline) is not None
     return job.state == "paused" and find_frozen_refusal(job, storage.get_steps(job.id)) is not None
 
 
@@ -84,16 +79,7 @@ def _iter_child_calls(
     """Yield the old calls of a job's failed descendants, except those whose failure their parent has acted on."""
     if not any(step.name.startswith(SPAWN) for step in steps):
         return
-    handled = {
-        one["job_id"] for step in steps if step.name.startswith(CHILD_FAILURES) for one in read_value(step)
-    }
-    before_id = None
-    while page := storage.list_jobs(
-        JobFilter(parent_id=parent.id, states=("failed",), before_id=before_id), limit=BATCH
-    ):
-        before_id = page[-1].id
-        for child, history in _read_old(
-            storage, [job for job in page if get_first_id(job) not in handled], now
-        ):
+    for page in iter_aborted_children(storage, parent.id, steps):
+        for child, history in _read_old(storage, [job for job in page if job.state == "failed"], now):
             yield from ((child.id, call) for call in list_old_calls(history, now))
             yield from _iter_child_calls(storage, child, history, now)

@@ -11,15 +11,26 @@ from django_belay.contract.actions import Action, Update
 from django_belay.contract.state import State
 from django_belay.records.retry_reasons import (
     ANCESTOR_REASON,
+    CANCELLED_AGAIN,
     ERASED_REASON,
     HANDLER_REASON,
+    SIDE_EFFECT_REASON,
     UNCONFIRMED_REASON,
     UNDONE_REASON,
     WAITING_REASON,
 )
 
 ReasonCode: TypeAlias = Literal[
-    "not_found", "wrong_state", "key_held", "undone", "erased", "waiting", "unconfirmed", "other"
+    "not_found",
+    "wrong_state",
+    "key_held",
+    "undone",
+    "erased",
+    "waiting",
+    "unconfirmed",
+    "dependency_failed",
+    "side_effect",
+    "other",
 ]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
 _REASONS: Final[dict[ReasonCode, str]] = {
@@ -30,6 +41,8 @@ _REASONS: Final[dict[ReasonCode, str]] = {
     "erased": ERASED_REASON,
     "waiting": WAITING_REASON,
     "unconfirmed": UNCONFIRMED_REASON,
+    "dependency_failed": CANCELLED_AGAIN,
+    "side_effect": SIDE_EFFECT_REASON,
 }
 
 

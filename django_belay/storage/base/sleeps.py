@@ -1,4 +1,4 @@
-"""Find the jobs that rescheduling cannot make continue sooner, because they would sleep again."""
+"""Find the jobs that rescheduling cannot make continue sooner, because they would sleep or wait again."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from django_belay.contract import envelope
+from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.records.reserved import RETRYING_SCOPE, SLEEP
 from django_belay.records.wait_record import is_same_time, parse_utc_timestamp
 from django_belay.storage.base import Controlled, JobFilter
@@ -16,8 +17,16 @@ if TYPE_CHECKING:
 
 
 def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> Iterator[Controlled]:
-    """Yield a result for each job that is parked until the end of a sleep, if that is later than ``at``."""
+    """Yield a result for each job that is parked until the end of a sleep, if that is later than ``at``.
+
+    Also yield one for each job that waits for child jobs, because that wait has no timeout.
+    """
     jobs = storage.list_jobs(JobFilter(ids=list(job_ids)), limit=len(job_ids)) if job_ids else []
+    for job in jobs:
+        if job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL:
+            yield Controlled(
+                job_id=job.id, state=job.state, reason="a wait for child jobs cannot be shortened"
+            )
     due_times = {
         job.id: job.ready_at
         for job in jobs

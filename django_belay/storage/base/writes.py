@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
@@ -31,11 +30,13 @@ from django_belay.records.reserved import (
     MISSED_UNDOS_SCOPE,
     RECEIPT_SCOPE,
 )
+from django_belay.records.retry_reasons import CANCELLED_AGAIN
 from django_belay.records.shared_budget import shares_budget
-from django_belay.storage.base import Controlled, Inserted, NewStep, reruns
+from django_belay.storage.base import Controlled, Inserted, JobFilter, NewStep, reruns
 from django_belay.storage.base.confirmations import reject_unconfirmed
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.missed_undos import list_missed_undos
+from django_belay.storage.base.retries import list_retrying
 from django_belay.storage.base.sleeps import reject_sleeping
 
 if TYPE_CHECKING:
@@ -348,27 +349,47 @@ def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datet
 def _control_rows(
     storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
 ) -> list[Controlled]:
-    if isinstance(action, Reschedule):
-        rejections = reject_sleeping(storage, job_ids, max(action.ready_at, now))
-    elif isinstance(action, Retry):
-        rejections = chain(
-            reject_unconfirmed(storage, action, job_ids, now), _reject_retries(storage, action, job_ids)
-        )
-    elif isinstance(action, Unfreeze):
-        rejections = reject_unconfirmed(storage, action, job_ids, now)
-    else:
+    if not isinstance(action, Reschedule | Retry | Unfreeze):
         return storage.control(action, job_ids, now=now)
-    results = {result.job_id: result for result in rejections}
+    results = {result.job_id: result for result in find_rejections(storage, action, job_ids, now)}
     allowed = [pk for pk in job_ids if pk not in results]
-    for result in storage.control(action, allowed, now=now) if allowed else ():
-        # The backends give one reason for handlers and cleanups.
-        results[result.job_id] = result
-        if isinstance(action, Retry) and result.code == "undone":
-            rejection = reruns.reject_failed(storage, result.job_id, action)
-            results[result.job_id] = result if rejection is None else rejection
-        elif isinstance(action, Retry) and action.force and result.state == "paused" and not result.done:
-            results[result.job_id] = reruns.rerun_frozen(storage, result, now)
+    applied = storage.control(action, allowed, now=now) if allowed else []
+    if isinstance(action, Retry):
+        applied = [_complete_retry(storage, action, result, now) for result in applied]
+        applied += [] if action.has_budget else _end_backoffs(storage, applied, now)
+    results |= {result.job_id: result for result in applied}
     return [results[pk] for pk in job_ids]
+
+
+def find_rejections(
+    storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
+) -> Iterator[Controlled]:
+    """Yield the results for the jobs that are refused before the backend sees them. This changes nothing."""
+    if isinstance(action, Reschedule):
+        yield from reject_sleeping(storage, job_ids, max(action.ready_at, now))
+    if isinstance(action, Retry | Unfreeze):
+        yield from reject_unconfirmed(storage, action, job_ids, now)
+    if isinstance(action, Retry):
+        yield from _reject_retries(storage, action, job_ids)
+
+
+def _complete_retry(storage: Storage, action: Retry, result: Controlled, now: datetime) -> Controlled:
+    if result.code == "undone":  # The backends give one reason for handlers and cleanups.
+        rejection = reruns.reject_failed(storage, result.job_id, action)
+        return result if rejection is None else rejection
+    if action.force and result.state == "paused" and not result.done:
+        return reruns.rerun_frozen(storage, result, now)
+    if result.done and result.state == "cancelled":
+        return replace(result, reason=CANCELLED_AGAIN)
+    return result
+
+
+def _end_backoffs(storage: Storage, results: Sequence[Controlled], now: datetime) -> list[Controlled]:
+    """Make the jobs due that a retry has refused because they already wait for one."""
+    ready = [result.job_id for result in results if result.code == "wrong_state" and result.state == "ready"]
+    jobs = storage.list_jobs(JobFilter(ids=ready), limit=len(ready)) if ready else []
+    ids = list_retrying(storage, jobs, now)
+    return storage.control(Reschedule(ready_at=now, keeps_waits=True), ids, now=now) if ids else []
 
 
 def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> Iterator[Controlled]:

@@ -127,6 +127,7 @@ def test_async_variants() -> None:
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "BATCH", 2)
+    monkeypatch.setattr("django_belay._actions.relatives.BATCH", 2)
 
 
 @pytest.mark.usefixtures("small_batches")
@@ -170,7 +171,7 @@ def test_bulk_limit_and_explicit_states() -> None:
 
 
 @pytest.mark.usefixtures("small_batches")
-@pytest.mark.parametrize("limit", [None, 3], ids=["without listing", "with listing"])
+@pytest.mark.parametrize("limit", [None, 3])
 @pytest.mark.parametrize(
     ("operation", "options", "valid_state", "invalid_state", "new_state"),
     [
@@ -193,13 +194,10 @@ def test_bulk_operation_by_ids(
     new_state: str,
     limit: int | None,
 ) -> None:
-    """Skipping the listing query does not change the results for missing, repeated or ineligible jobs."""
+    """A missing job has no result, and a repeated one has one."""
     oldest, ineligible, newest = map(enqueue_in_state, (valid_state, invalid_state, valid_state))
     where = bulk.where(ids=[oldest, 2**40, newest, ineligible, oldest, 2**41, ineligible, 2**42])
-    with mock.patch.object(bulk, "_find_ids", wraps=bulk._find_ids) as find_ids:
-        results = list(operation(where, limit=limit, **options))
-    # A retry of several IDs is a group, whose jobs are always read.
-    assert find_ids.called is (limit is not None and operation is not bulk.retry)
+    results = operation(where, limit=limit, **options)
     assert [(result.job_id, result.done, result.state, result.reason) for result in results] == [
         (newest, True, new_state, None),
         (ineligible, False, invalid_state, f"state is {invalid_state}"),
@@ -315,17 +313,14 @@ def two_steps(ctx, **kwargs: Any) -> int:
 prices: list[Any] = []
 
 
-def test_erased_job_fails_without_running() -> None:
+def test_erased_job_is_not_retried() -> None:
     prices.clear()
     handle = two_steps.enqueue()
     drain()
     handle.erase_payload()
-    handle.retry()
+    assert handle.retry().code == "erased"
     drain()
-    assert prices == [42]
-    row = client.get_row(handle.id)
-    assert row.state == "failed"
-    assert "input and step values were erased" in row.errors[-1]["error"]
+    assert (prices, handle.refresh().state) == ([42], "failed")
 
 
 def test_bulk_retry_orders_dependencies_across_batches() -> None:

@@ -1,0 +1,11 @@
+"""Plan and execute an operator's action on a selection of jobs.
+
+The admin, ``belay_jobs``, MCP and ``bulk`` all build a ``Request`` and pass it to ``plan()`` or ``execute()``. They
+keep only their parsing, permissions and wording.
+"""
+
+from .risks import find_risks
+from .selections import execute, find_dependents, plan
+from .values import Item, Request, Risk, RiskCode
+
+__all__ = ["Item", "Request", "Risk", "RiskCode", "execute", "find_dependents", "find_risks", "plan"]

@@ -1,0 +1,111 @@
+"""Read jobs, their ancestors and their descendants from the storage, a batch at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from django_belay.contract.envelope import decode_or_opaque
+from django_belay.contract.job import Job, Step
+from django_belay.exceptions import JobNotFound
+from django_belay.records.messages import get_first_id, has_continued
+from django_belay.records.reserved import SPAWN
+from django_belay.storage.base import JobFilter
+from django_belay.storage.base.continuations import find_job, follow
+from django_belay.storage.base.retries import iter_aborted_children
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
+
+#: The number of jobs in one read.
+BATCH: Final = 500
+
+
+def read_batches(storage: Storage, ids: Sequence[int]) -> Iterator[dict[int, Job | None]]:
+    """Map each ID to the last link of its job, if that exists."""
+    for start in range(0, len(ids), BATCH):
+        batch = ids[start : start + BATCH]
+        rows = storage.list_jobs(JobFilter(ids=batch), limit=len(batch))
+        current = {row.id: row for row in rows if not has_continued(row)}
+        yield {pk: current.get(pk) or find_job(storage, pk) for pk in batch}
+
+
+def read_outlines(storage: Storage, ids: Iterable[int]) -> Iterator[tuple[int, list[Step]]]:
+    ids = list(ids)
+    for start in range(0, len(ids), BATCH):
+        yield from storage.get_outlines(ids[start : start + BATCH]).items()
+
+
+def list_spawned(steps: Iterable[Step]) -> list[int]:
+    """Return the IDs of the child jobs that these records started."""
+    values = (decode_or_opaque(step.value) for step in steps if step.name.startswith(SPAWN))
+    return [pk for value in values if isinstance(value, list) for pk in value]
+
+
+def read_children(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Job]]:
+    """Yield the children of each of the jobs' links, with the job's ID. Only those that spawned any cost a query."""
+    owners = {
+        pk: job.id
+        for job in jobs
+        for pk in ([job.id] if get_first_id(job) == job.id else storage.list_links(job.id))
+    }
+    for pk, steps in read_outlines(storage, owners):
+        if any(step.name.startswith(SPAWN) for step in steps):
+            yield from ((owners[pk], child) for child in storage.children(pk) if not has_continued(child))
+
+
+def read_descendants(storage: Storage, jobs: Sequence[Job]) -> dict[int, list[Job]]:
+    """Return each job's descendants by its ID, parents first."""
+    children: dict[int, list[Job]] = {}
+    level = jobs
+    while level := [job for job in level if job.id not in children]:
+        children |= {job.id: [] for job in level}
+        for pk, child in read_children(storage, level):
+            if child.id > (child.parent_id or 0):  # Bad data may have a cycle.
+                children[pk].append(child)
+        level = [child for job in level for child in children[job.id]]
+    found = {job.id: list(children[job.id]) for job in jobs}
+    for descendants in found.values():
+        for job in descendants:
+            descendants += children[job.id]
+    return found
+
+
+def list_aborted_generations(storage: Storage, job_id: int) -> list[list[int]]:
+    """Return the IDs of the children that a retry with children runs again, then of theirs, and so on."""
+    generations, ids = list[list[int]](), [job_id]
+    while True:
+        pages = (iter_aborted_children(storage, pk, steps) for pk, steps in read_outlines(storage, ids))
+        ids = sorted(child.id for page in chain.from_iterable(pages) for child in page)
+        if not ids:
+            return generations
+        generations.append(ids)
+
+
+class Ancestry:
+    """The ancestors of some jobs, up to but without ``root_id``. Each generation costs about one query."""
+
+    def __init__(self, storage: Storage, jobs: Iterable[Job], root_id: int | None = None) -> None:
+        #: The row that spawned each job or ancestor, and the last link of that row's job. A pruned one is in neither.
+        self.rows: dict[int, Job] = {}
+        self.last_links: dict[int, Job] = {}
+        while ids := {job.parent_id for job in jobs if job.parent_id is not None} - {root_id, *self.rows}:
+            jobs = storage.list_jobs(JobFilter(ids=sorted(ids)), limit=len(ids))
+            for job in jobs:
+                self.rows[job.id] = job
+                with suppress(JobNotFound):
+                    self.last_links[job.id] = follow(storage, job)
+
+    def list_rows(self, job: Job) -> list[Job]:
+        """Return the rows above a job, nearest first."""
+        line: dict[int, Job] = {}
+        while job.parent_id in self.rows and job.parent_id not in line:  # Bad data may have a cycle.
+            job = self.rows[job.parent_id]
+            line[job.id] = job
+        return list(line.values())
+
+    def list_ancestors(self, job: Job) -> list[Job]:
+        """Return the last link of each of a job's ancestors, nearest first."""
+        return [self.last_links[row.id] for row in self.list_rows(job) if row.id in self.last_links]

@@ -1,0 +1,131 @@
+"""Find the jobs on which an action could lose, undo or repeat work as a side effect. A group skips them."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from itertools import dropwhile, takewhile
+from typing import TYPE_CHECKING
+
+from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Reschedule, Retry, Unfreeze
+from django_belay.contract.error_entry import is_dismissed
+from django_belay.contract.job import Job
+from django_belay.contract.state import is_terminal
+from django_belay.records.cleanup import COMPENSATING, NEEDED, STARTED, Cancellation, find_current_keys
+from django_belay.records.compensations import has_work_to_undo, list_compensations
+from django_belay.records.erasure import ERASED
+from django_belay.records.messages import get_first_id
+
+from .forecast import get_parked_state
+from .relatives import Ancestry, list_spawned, read_descendants, read_outlines
+from .undone_work import find_undone_work
+from .values import Risk
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
+
+
+def find_risks(
+    storage: Storage,
+    action: Action,
+    jobs: Sequence[Job],
+    group: Container[int] = (),
+    *,
+    root_id: int | None = None,
+) -> dict[int, Risk]:
+    """Return the risks of applying an action to the jobs, by ID.
+
+    Args:
+        group: The IDs of the whole selection.
+        root_id: For a retry, an ancestor that the person has chosen. Neither it nor its own ancestors count.
+    """
+    match action:
+        case Retry() | Unfreeze():
+            return find_undone_work(storage, jobs, root_id=root_id)
+        case Reschedule():
+            return {job.id: Risk("waiting") for job in jobs if get_parked_state(storage, job) == "awaiting"}
+        case Cancel():
+            risks = dict(_find_undone_ancestors(storage, jobs, group)) | dict(_find_cleanups(storage, jobs))
+            return risks | dict(_find_cleanups_below(storage, jobs) if action.tree else ())
+        case Dismiss():
+            return dict(_find_cleanups(storage, jobs))
+        case Erase():
+            jobs = [job for job in jobs if job.input != ERASED]
+            return dict(
+                [*_find_needed(storage, jobs), *_find_cleanups(storage, jobs), *_find_owing(storage, jobs)]
+            )
+    return {}
+
+
+def _is_settled(job: Job) -> bool:
+    return job.state == "succeeded" or (is_terminal(job.state) and is_dismissed(job.errors))
+
+
+def _find_cleanups(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:
+    """Yield the unsettled cleanup jobs, and the jobs that a cleanup has spawned, with their descendants."""
+    jobs = [job for job in jobs if not _is_settled(job)]
+    ancestry = Ancestry(storage, jobs)
+    aborted = [row.id for row in ancestry.rows.values() if row.state in Retry.states or row.cancel_requested]
+    spawned = {
+        child_id: pk
+        for pk, steps in read_outlines(storage, aborted)
+        for child_id in list_spawned(dropwhile(lambda step: step.name not in (STARTED, COMPENSATING), steps))
+    }
+    for job in jobs:
+        for row in (job, *ancestry.list_rows(job)):
+            cancellation = Cancellation.handled_by(row.kind, row.unique_key)
+            if owner_id := cancellation.job_id if cancellation else spawned.get(get_first_id(row)):
+                yield job.id, Risk("owed_undo", owner_id)
+                break
+
+
+def _find_cleanups_below(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:
+    for pk, descendants in read_descendants(storage, jobs).items():
+        unfinished = [job for job in descendants if not is_terminal(job.state)]
+        if found := next(_find_cleanups(storage, unfinished), None):
+            yield pk, found[1]
+
+
+def _find_undone_ancestors(
+    storage: Storage, jobs: Sequence[Job], group: Container[int]
+) -> Iterator[tuple[int, Risk]]:
+    """Yield the jobs whose cancellation can reach an ancestor that is not selected and has work to undo."""
+    jobs = [job for job in jobs if not is_terminal(job.state)]
+    ancestry = Ancestry(storage, jobs)
+    live = {row.id for row in ancestry.rows.values() if not (is_terminal(row.state) or row.cancel_requested)}
+    outside = (pk for pk in live if pk not in group)
+    at_stake = {pk for pk, steps in read_outlines(storage, outside) if has_work_to_undo(steps)}
+    for job in jobs:
+        line = takewhile(live.__contains__, (row.id for row in ancestry.list_rows(job)))
+        if ancestor_id := next(filter(at_stake.__contains__, line), None):
+            yield job.id, Risk("undoes_ancestor", ancestor_id)
+
+
+def _find_owing(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:
+    """Yield the aborted jobs whose cleanup has yet to read their history."""
+    aborted = {job.id: job for job in jobs if job.state in Retry.states}
+    for pk, steps in read_outlines(storage, aborted):
+        job, names = aborted[pk], {step.name for step in steps}
+        latest = Cancellation.latest(pk, job.errors)
+        is_replayed, is_compensated = (
+            job.state == "cancelled" and NEEDED in names,
+            bool(list_compensations(steps)),
+        )
+        if not (is_replayed or is_compensated):
+            continue
+        cleanups = filter(None, map(storage.find_by_unique_key, find_current_keys(pk, job.errors, steps)))
+        if (
+            (is_replayed and latest.handled_step not in names)
+            or (is_compensated and latest.abort_step not in names)
+            or not all(map(_is_settled, cleanups))
+        ):
+            yield pk, Risk("owed_undo", pk)
+
+
+def _find_needed(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:
+    """Yield the succeeded jobs whose parent or workflow is unfinished."""
+    jobs = [job for job in jobs if job.state == "succeeded"]
+    parents = {pk for pk, row in Ancestry(storage, jobs).rows.items() if not is_terminal(row.state)}
+    workflows = set(filter(storage.has_open_member, {job.workflow_id for job in jobs if job.workflow_id}))
+    for job in jobs:
+        if job.parent_id in parents or job.workflow_id in workflows:
+            yield job.id, Risk("result_needed")

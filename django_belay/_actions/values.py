@@ -1,0 +1,108 @@
+"""What an interface asks for, and what it gets back."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from django_belay.contract.actions import Action
+from django_belay.contract.state import State
+from django_belay.records import retry_reasons
+from django_belay.storage.base import Controlled, ReasonCode
+
+RiskCode: TypeAlias = Literal[
+    "ancestor_undone", "handler_step", "owed_undo", "undoes_ancestor", "result_needed", "waiting"
+]
+
+_REASONS: Final[dict[RiskCode, str]] = {
+    "ancestor_undone": retry_reasons.ANCESTOR_REASON + ", job {job_id}, are due or have started",
+    "handler_step": retry_reasons.HANDLER_STEP_REASON + " {step!r}, which may have undone its work",
+    "owed_undo": retry_reasons.SIDE_EFFECT_REASON + " lose the cleanup that job {job_id} still needs",
+    "undoes_ancestor": retry_reasons.SIDE_EFFECT_REASON
+    + " fail its ancestor, job {job_id}, and undo its work",
+    "result_needed": retry_reasons.SIDE_EFFECT_REASON + " fail an unfinished job that reads its result",
+    "waiting": retry_reasons.WAITING_REASON,
+}
+
+
+class Risk(NamedTuple):
+    """How an action on a job could lose, undo or repeat work as a side effect.
+
+    Attributes:
+        job_id: The job whose work is at stake. It is ``None`` for a job's own handler, wait or result.
+        step: For ``"handler_step"``, the step that was called while an error was handled.
+    """
+
+    code: RiskCode
+    job_id: int | None = None
+    step: str | None = None
+
+    @property
+    def reason(self) -> str:
+        return _REASONS[self.code].format(job_id=self.job_id, step=self.step)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """An action, and how its jobs were chosen.
+
+    Attributes:
+        is_group: False only if a person has chosen one job by its ID. A group skips every job that has a risk.
+        children: For a retry, first retry each job's failed and cancelled descendants.
+        dependents: For a retry, also retry the workflow members that were cancelled because of the jobs.
+        accepted: The risks that the person was shown. Executing skips the one job if it has another by then.
+    """
+
+    action: Action
+    is_group: bool
+    children: bool = False
+    dependents: bool = False
+    accepted: Collection[str] = frozenset()
+
+
+@dataclass(slots=True, kw_only=True)
+class Item:
+    """What an action will do, or did, to one job.
+
+    Attributes:
+        result: The outcome. In a plan, its ``state`` is the job's present one.
+        risk: Why the job is skipped or, if it was chosen by its ID, what the person must be told.
+        is_selected: False for a child, descendant or dependent that the request includes.
+        is_deferred: Whether the action waits for the caller's transaction to commit.
+        undos: In the plan of a cancellation, the number of compensations that will run.
+        children: In the plan of a cancellation, the number of unfinished child jobs that it leaves running.
+    """
+
+    result: Controlled
+    risk: Risk | None = None
+    workflow_id: str | None = None
+    is_selected: bool = True
+    is_deferred: bool = False
+    undos: int = 0
+    children: int = 0
+
+    @property
+    def job_id(self) -> int:
+        return self.result.job_id
+
+    @property
+    def state(self) -> State | None:
+        return self.result.state
+
+    @property
+    def reason(self) -> str | None:
+        return self.result.reason
+
+    @property
+    def done(self) -> bool:
+        return self.result.done
+
+    @property
+    def requested(self) -> bool:
+        return self.result.requested
+
+    @property
+    def code(self) -> ReasonCode | RiskCode | None:
+        """A stable identifier of ``reason``."""
+        return self.risk.code if self.risk and self.reason == self.risk.reason else self.result.code
