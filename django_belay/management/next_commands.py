@@ -24,6 +24,7 @@ from django_belay.problems.frozen_jobs import format_command
 from django_belay.queries.blocked_jobs import is_mismatched
 from django_belay.records import acceptance
 from django_belay.records.shared_budget import get_ancestors
+from django_belay.utils.shell import format_argument, format_option
 from django_belay.workflows._handle import find_doomed_dependents
 
 PROGRAM: Final = "python manage.py"
@@ -68,10 +69,10 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
         case "signal":
             for signal in list_sendable_signals(facts)[:MAX_LISTED]:
                 purpose = "Send the signal. Add its payload as JSON, if it has one."
-                yield purpose, f"belay_signal send {job.pk} {processes.quote(signal)}"
+                yield purpose, f"belay_signal send {job.pk} {format_argument(signal)}"
         case "review_approval":
             for request in approvals.pending(job.pk)[:MAX_LISTED]:
-                options = f"{job.pk} --request {processes.quote(request.id)} --by {processes.quote_user()}"
+                options = f"{job.pk} {format_option('--request', request.id)} --by {processes.quote_user()}"
                 if request.form_name:
                     yield (
                         "List the form's fields, to set them with --field.",
@@ -86,7 +87,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
         case "open_workflow":
             yield (
                 "List the jobs of its workflow.",
-                f"belay_jobs list --workflow {processes.quote(str(job.workflow_id))}",
+                f"belay_jobs list {format_option('--workflow', str(job.workflow_id))}",
             )
         case "unfreeze" if is_mismatched(job) and find_skip(facts) is None:
             yield (
@@ -148,7 +149,7 @@ def _list_fork(suggestion: Suggestion, facts: JobFacts, prefix: str) -> Iterator
         return
     words = [f"{PROGRAM} belay_jobs fork {job.pk}"]
     if point is not None:
-        words.append(f"--from-step{'=' if point.startswith('-') else ' '}{processes.quote(point)}")
+        words.append(format_option("--from-step", point))
     if suggestion.force:
         words.append("--force")
     if replace:

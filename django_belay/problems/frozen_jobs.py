@@ -14,7 +14,6 @@ from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
 from django_belay._api.timezones import to_utc
-from django_belay._platform import processes
 from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, HANDLER_STEP, MISMATCH_SCOPE, NO_RERUN
 from django_belay.failures import stored_jobs
 from django_belay.models import Step
@@ -26,6 +25,7 @@ from django_belay.records.legacy import NEEDS_REVIEW
 from django_belay.records.reserved import GAP
 from django_belay.records.unfreezing import CHILD_ACCIDENT, is_early_error
 from django_belay.utils.printable import printable
+from django_belay.utils.shell import format_option
 
 #: The most groups to compare with other jobs, which takes up to three queries each.
 MAX_COMPARED_GROUPS: Final = 10
@@ -170,7 +170,7 @@ def describe_versions(other_id: int) -> str:
 
 def format_command(kind: str) -> str:
     """Return the command that resumes the frozen jobs of a kind."""
-    return f"belay_jobs unfreeze --auto-frozen --kind {processes.quote(kind)}"
+    return f"belay_jobs unfreeze --auto-frozen {format_option('--kind', kind)}"
 
 
 def describe_held_up(held_up: HeldUp) -> str:

@@ -14,7 +14,6 @@ from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_duration, format_number, format_seconds
-from django_belay._platform import processes
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 from django_belay.exceptions import BelayError
@@ -31,6 +30,7 @@ from django_belay.records.reserved import DISCARDED_SCOPE, INBOX_SCOPE, MISSED_U
 from django_belay.records.retention import MAX_PROBLEMS
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
+from django_belay.utils.shell import format_argument
 
 #: A due job that has waited this long is a problem. So is a pause of a step's rate limit with this long to go.
 LONG_WAIT: Final = timedelta(minutes=5)
@@ -245,7 +245,7 @@ def _discarded(metrics: Metrics) -> Iterator[Problem]:
                 "limit": format_number(MAX_PROBLEMS),
                 "kind": kind,
                 "count": format_number(report.payload),
-                "command": f"belay_signal clear '{DISCARDED_SCOPE}' {processes.quote(kind)}",
+                "command": f"belay_signal clear '{DISCARDED_SCOPE}' {format_argument(report.name)}",
             }
             link = Link(_("View failures"), "failure_changelist", query={"kind": report.name})
             yield Problem(
@@ -298,7 +298,7 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                     )
                 else:
                     text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
-                kind, argument = _name(report.name), processes.quote(_name(report.name))
+                kind, argument = _name(report.name), format_argument(report.name)
                 message = text % {
                     "id": job_id,
                     "kind": kind,
@@ -475,7 +475,7 @@ def _rate_pauses(metrics: Metrics) -> Iterator[Problem]:
                 "name": _name(usage.name),
                 "duration": format_duration(usage.paused_until - metrics.now),
                 "count": format_number(usage.paused_keys),
-                "command": f"belay_rate lift {processes.quote(usage.name)}",
+                "command": f"belay_rate lift {format_argument(usage.name)}",
             }
             yield Problem(f"rate-paused:{usage.name}", "warning", message)
 

@@ -84,8 +84,18 @@ def wait_for_status(process: subprocess.Popen[bytes]) -> int:
 
 
 def quote(argument: str) -> str:
-    """Quote an argument of a command that the user may paste into a shell."""
-    return shlex.quote(argument)
+    """Quote an argument of a command that the user may paste into a shell. The result is printable."""
+    if argument.isprintable():
+        return shlex.quote(argument)
+    # Not every sh has $'...', so it is used only for the final line breaks, which $(...) would remove.
+    text = argument.rstrip("\n")
+    escaped = "".join(
+        char
+        if char.isprintable() and char not in "\\'\"!"
+        else "".join(f"\\0{byte:03o}" for byte in char.encode(errors="surrogateescape"))
+        for char in text
+    )
+    return f"\"$(printf %b '{escaped}')\"" + "$'\\n'" * (len(argument) - len(text))
 
 
 def quote_user() -> str:

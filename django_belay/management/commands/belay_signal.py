@@ -9,8 +9,10 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import client, conf
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
+from django_belay.explanation.facts import JobFacts
+from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
-from django_belay.parsing import parse_id, parse_name
+from django_belay.parsing import clean, parse_id, parse_name
 from django_belay.records.reserved import DIVERGED_SCOPE
 from django_belay.storage.base.missed_undos import list_missed_undos
 
@@ -30,7 +32,7 @@ class Command(output.PrintingCommand):
                 "target", metavar="TARGET", help="A job ID, wf:ID for a workflow, or any scope."
             )
         for action in (send_parser, clear_parser):
-            action.add_argument("name", type=arguments.name, help="The name of the signal.")
+            action.add_argument("name", help="The name of the signal.")
         add_payload(send_parser)
         output.add_dry_run(clear_parser)
         message_parser = actions.add_parser("message", help="Queue a message for ctx.receive().")
@@ -44,7 +46,8 @@ class Command(output.PrintingCommand):
         getattr(self, f"_{options['action']}")(_parse_target(options["target"]), options)
 
     def _send(self, target: int | str, options: dict[str, Any]) -> None:
-        deliver(self, options, lambda payload: client.signal(target, options["name"], payload))
+        name = _parse_signal_name(options["name"], lambda name: _is_awaited(target, name))
+        deliver(self, options, lambda payload: client.signal(target, name, payload))
 
     def _message(self, target: int | str, options: dict[str, Any]) -> None:
         payload = arguments.get_json("payload", options["payload"], max_bytes=conf.get().max_signal_bytes)
@@ -61,12 +64,8 @@ class Command(output.PrintingCommand):
         )
 
     def _clear(self, target: int | str, options: dict[str, Any]) -> None:
-        name = options["name"]
-        if options["dry_run"]:
-            exists = name in [signal.name for signal in client.signals(target)]
-            exists |= target == DIVERGED_SCOPE and bool(list_missed_undos(storage_for_client().storage, name))
-        else:
-            exists = bool(client.clear_signal(target, name))
+        name = _parse_signal_name(options["name"], lambda name: _is_stored(target, name))
+        exists = _is_stored(target, name) if options["dry_run"] else bool(client.clear_signal(target, name))
         if not exists:
             raise CommandError(f"No signal {name!r} is stored for target {target}.")
         status = "would be cleared" if options["dry_run"] else "cleared"
@@ -96,6 +95,25 @@ def deliver(
     woken = [] if isinstance(result, Deferred) else result
     text = f"Signal sent. Jobs woken: {', '.join(map(str, woken))}" if woken else stored_message
     command.write(text, {"woken": woken})
+
+
+def _parse_signal_name(argument: str | list[str], exists: Callable[[str], bool]) -> str:
+    """Return the name without surrounding whitespace, unless a signal has exactly this name."""
+    text = "--" if argument == [] else str(argument)  # Older versions of argparse drop a second "--".
+    return text if text != clean(text) and exists(text) else arguments.parse("name", parse_name, text)
+
+
+def _is_awaited(target: int | str, name: str) -> bool:
+    if isinstance(target, str):
+        return False
+    wait_for_index()
+    return name in JobFacts.of_row(client.get(target).job, with_payloads=False).awaited
+
+
+def _is_stored(target: int | str, name: str) -> bool:
+    if target == DIVERGED_SCOPE and list_missed_undos(storage_for_client().storage, name):
+        return True
+    return name in [signal.name for signal in client.signals(target)]
 
 
 def _parse_target(text: str) -> int | str:
