@@ -200,9 +200,66 @@ def test_dismissed_job_is_marked(get_list: GetList) -> None:
 
 def test_invalid_filters_show_a_message(admin_client: Client) -> None:
     insert({})
-    for query in ("inserted_at__range__gte_0=soon", "parent=x", "errors=maybe", "no_such_column=1"):
+    for query in ("errors=maybe", "no_such_column=1"):
         response = admin_client.get(reverse("admin:belay_job_changelist") + f"?{query}", follow=True)
         assert "The filters are invalid. Showing all jobs." in response.content.decode()
+
+
+@pytest.mark.parametrize(
+    ("query", "error"),
+    [
+        ("parent=x", "Enter one job ID."),
+        ("parent=1,234", "Enter one job ID."),
+        ("parent=" + "9" * 30, "Enter one job ID."),
+        ("inserted_at__range__gte_0=soon", "Enter a valid date and time."),
+        ("inserted_at__range__gte_0=0001-01-01", "Enter a valid date and time."),
+        ("inserted_at__range__lte_0=&inserted_at__range__lte_1=23:59", "Enter a date as well as a time."),
+        ("inserted_at__range__gte_0=2020-01-01&inserted_at__range__lte_1=9:00", "Enter a date as well as"),
+    ],
+)
+def test_mistyped_filter_matches_nothing_and_keeps_the_others(
+    get_list: GetList, query: str, error: str
+) -> None:
+    insert({})
+    page = get_list(f"?queue=mail&{query}")
+    assert ids(page) == []
+    assert error in page
+    assert '<input type="hidden" name="queue" value="mail">' in page
+
+
+@pytest.mark.parametrize("form", [" {}", "{} ", "\u00a0{}\u200b", "#{}", " # {}"])
+def test_pasted_job_id_keeps_other_filters(get_list: GetList, form: str) -> None:
+    [parent] = insert({})
+    child, _ = insert({"parent_id": parent}, {"parent_id": parent, "queue": "other"})
+    assert ids(get_list(f"?{urlencode({'queue': 'mail', 'parent': form.format(parent)})}")) == [child]
+
+
+def test_pasted_workflow_id(get_list: GetList) -> None:
+    plain, padded = insert({"workflow_id": "w", "wf_name": "a"}, {"workflow_id": " v", "wf_name": "a"})
+    assert [ids(get_list(f"?workflow={text}")) for text in ("+w", "w%09", "+v")] == [
+        [plain],
+        [plain],
+        [padded],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("side", "time", "is_found"),
+    [
+        ("lte", "20:06", True),
+        ("lte", "20:06:30", True),
+        ("lte", "", True),
+        ("lte", "20:05", False),
+        ("lte", "20:06:29", False),
+        ("gte", "20:06", True),
+        ("gte", "20:07", False),
+    ],
+)
+def test_time_range_includes_its_whole_end(get_list: GetList, side: str, time: str, is_found: bool) -> None:
+    at = datetime(2026, 5, 1, 20, 6, 30, 500_000, timezone.get_current_timezone())
+    job_ids = insert({}, ago=datetime.now(UTC) - at)
+    query = f"?inserted_at__range__{side}_0=2026-05-01&inserted_at__range__{side}_1={time}"
+    assert ids(get_list(query)) == (job_ids if is_found else [])
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
@@ -19,9 +20,9 @@ from rangefilter.filters import DateTimeRangeFilter
 from django_belay import conf
 from django_belay.admin.base import has_perm
 from django_belay.admin.boundary import pages
-from django_belay.admin.urls import parse_digits
 from django_belay.contract.state import INCOMPLETE, to_stored_state
 from django_belay.models import Cron, JobState, retrying_condition
+from django_belay.parsing import ParseError, clean, parse_id
 from django_belay.queries.retrying import error_condition
 from django_belay.registry import registry
 
@@ -221,12 +222,14 @@ class WorkflowFilter(JobListFilter):
     parameter = "workflow"
     label = _("Workflow ID")
     template = "django_belay/admin/job_list_form.html"
+    #: Why the value is invalid. The filter then matches no jobs, so that an action can't select too many.
+    error: str | Promise = ""
 
     def choices(self, changelist: Any) -> Iterator[Any]:
         yield _form_context(changelist, [[Field(self.parameter, self.label, "text", self.value)]], self)
 
     def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
-        return jobs.filter_selective(Q(workflow_id=value))
+        return jobs.filter_selective(Q(workflow_id__in=(value, clean(value))))
 
 
 class ParentFilter(WorkflowFilter):
@@ -237,17 +240,20 @@ class ParentFilter(WorkflowFilter):
     label = _("Parent job ID")
 
     def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
-        if (parent_id := parse_digits(value)) is None:
-            raise IncorrectLookupParameters(f"parent={value}")
-        return jobs.filter_selective(Q(parent_id=parent_id))
+        try:
+            return jobs.filter_selective(Q(parent_id=parse_id(clean(value).removeprefix("#"))))
+        except ParseError:
+            self.error = _("Enter one job ID.")
+            return jobs.filter_selective(Q(pk__in=()))
 
 
 class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
-    """A filter by timestamp range. A date without a time covers the whole day."""
+    """A filter by timestamp range. Both ends are included whole, whether they name a day, minute or second."""
 
     template = "django_belay/admin/job_list_form.html"
     used_parameters: dict[str, Any]
     submitted: dict[str, str]
+    error: str | Promise = ""
     titles: ClassVar = {
         "inserted_at": _("enqueue time"),
         "started_at": _("start time"),
@@ -262,22 +268,23 @@ class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
     def get_form(self, request: HttpRequest) -> Any:
         submitted = {name: values[-1] for name, values in self.used_parameters.items()}
         self.submitted = dict(submitted)
-        for side, time in ((self.lookup_kwarg_gte, "00:00"), (self.lookup_kwarg_lte, "23:59:59.999999")):
+        for side, time in ((self.lookup_kwarg_gte, "00:00"), (self.lookup_kwarg_lte, "23:59")):
             if submitted.get(f"{side}_0"):
                 submitted[f"{side}_1"] = submitted.get(f"{side}_1") or time
-            else:
-                submitted.pop(f"{side}_1", None)
+            elif submitted.get(f"{side}_1"):
+                self.error = _("Enter a date as well as a time.")
+        if end := submitted.get(f"{self.lookup_kwarg_lte}_1"):
+            submitted[f"{self.lookup_kwarg_lte}_1"] = _extend_to_end(clean(end))
         self.used_parameters = submitted
         return super().get_form(request)
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
-        if not self.used_parameters:
+        if not any(self.used_parameters.values()):
             return queryset
-        if not self.form.is_valid():
-            raise IncorrectLookupParameters(self.form.errors)
-        bounds = self._make_query_filter(request, self.form.cleaned_data)
-        if not all(1 < at.year < 9999 for at in bounds.values()):
-            raise IncorrectLookupParameters(bounds)
+        bounds = self._make_query_filter(request, self.form.cleaned_data) if self.form.is_valid() else {}
+        if not bounds or not all(1 < at.year < 9999 for at in bounds.values()):
+            self.error = self.error or _("Enter a valid date and time.")
+            return queryset.filter_selective(Q(pk__in=()))
         return self._bound_scan(queryset.filter(**bounds), bounds)
 
     def _bound_scan(self, jobs: JobListQuerySet, bounds: dict[str, datetime]) -> JobListQuerySet:
@@ -303,6 +310,13 @@ class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
         yield _form_context(changelist, rows, self)
 
 
+def _extend_to_end(time: str) -> str:
+    """Return the last microsecond of a minute such as ``20:06``, or of a second such as ``20:06:30``."""
+    if re.fullmatch(r"\d\d?:\d\d?", time):
+        time += ":59"
+    return f"{time}.999999" if re.fullmatch(r"\d\d?:\d\d?:\d\d?", time) else time
+
+
 def _form_context(changelist: Any, rows: list[list[Field]], spec: Any) -> dict[str, Any]:
     """Return the context for a filter form that preserves the other filters and needs no JavaScript."""
     own_params = spec.expected_parameters()
@@ -315,6 +329,7 @@ def _form_context(changelist: Any, rows: list[list[Field]], spec: Any) -> dict[s
     is_used = any(field.value for row in rows for field in row)
     return {
         "rows": rows,
+        "error": spec.error,
         "hidden_params": others,
         "clear_url": changelist.get_query_string(remove=own_params) if is_used else "",
     }
