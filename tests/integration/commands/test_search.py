@@ -40,7 +40,9 @@ def test_action_changes_only_the_matching_jobs() -> None:
     assert [client.get(job_id).state for job_id in (match, other)] == ["cancelled", "ready"]
 
 
-@pytest.mark.parametrize("text", ["", " ", '""', "a\0", "\udcff", "echo " * 21])
+@pytest.mark.parametrize(
+    "text", ["", " ", '""', "a\0", "\udcff", "n=1 " * 21, ",", "“”", pytest.param("a" * 2001, id="long")]
+)
 def test_invalid_search_changes_nothing(text: str) -> None:
     job = jobs.echo.enqueue(1)
     with pytest.raises(CommandError, match="Invalid --search"):
