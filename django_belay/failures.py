@@ -21,7 +21,7 @@ from django_belay.contract.outcome import HANDLER_STEP
 from django_belay.db import storage_for_client
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job, Step
+from django_belay.models import CANCELLED_CLEANUP, UNRESOLVED_PARTS, Job, Step
 from django_belay.queries.last_error import ErrorSummary, LastError
 from django_belay.queries.retrying import current_errors
 from django_belay.records.messages import get_first_id
@@ -64,7 +64,7 @@ class FailureGroup:
         exception: The exception class, ``"budget_exceeded"`` or ``"lease_expired"``. It is empty for other
             failures, such as ``ctx.fail()``.
         location: The line of project code that raised the exception or called the code that did, if known.
-        failed: The number of failed jobs.
+        failed: The number of failed jobs, or of cleanup jobs that were cancelled.
         retrying: The number of jobs that wait for a retry.
         dismissed: How many of the failed jobs are dismissed, if those are included.
         first_seen: When one of these jobs first failed with this exception.
@@ -126,14 +126,16 @@ def group_failures(
     jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary(current_errors()))
     # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
     jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
-    newest = (jobs.failed() if include_dismissed else jobs.unresolved()).order_by("-finished_at")
+    parts = (Q(state="failed"), CANCELLED_CLEANUP) if include_dismissed else UNRESOLVED_PARTS
+    sources = [jobs.filter(part).order_by("-finished_at") for part in parts]
     before = to_utc(before)
     finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=before)
-    failed = list(newest.filter(finished)[: MAX_JOBS + 1])
+    failed = [row for newest in sources for row in newest.filter(finished)[: MAX_JOBS + 1]]
+    failed.sort(key=lambda row: to_utc(row[3]), reverse=True)
     retrying = list(jobs.retrying().order_by("-pk")[: MAX_JOBS + 1]) if before is None else []
     rows, words = failed[:MAX_JOBS] + retrying[:MAX_JOBS], search.casefold().split()[:MAX_WORDS]
     older = to_utc(failed[MAX_JOBS][3]) if len(failed) > MAX_JOBS else None
-    if older and words:
+    for newest in sources if older and words else ():
         in_kind = (Q(kind__icontains=word) for word in words)
         # The index alone can answer the subquery, which may have to pass over every failed job.
         rows += jobs.filter(pk__in=newest.filter(*in_kind, finished_at__lte=older).values("pk")[:MAX_JOBS])
@@ -174,7 +176,7 @@ def _read_failure(row: tuple[Any, ...], *, by_error: bool) -> _Failure:
     text = " ".join((*cause, str(message or ""))) if by_error else kind
     last = parse_utc_timestamp(at) or to_utc(finished_at or inserted_at)
     first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
-    is_final = state == "failed"
+    is_final = state in ("failed", "cancelled")
     return _Failure(job_id, cause, text.casefold(), is_final, is_final and dismissed is True, first, last)
 
 

@@ -13,6 +13,7 @@ from django_belay.contract.state import TERMINAL
 from django_belay.db import storage_for_client
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import Fail
+from django_belay.failures import group_failures
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Failure, Job
 from django_belay.problems import find_problems
@@ -106,6 +107,8 @@ def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client,
     assert "job was cancelled. Work remains to be undone." in text
     assert [row.pk for row in Job.objects.unresolved()] == [cleanup.id]
     assert get_tab_count(Failure) == DisplayCount(1)
+    [group] = group_failures().groups
+    assert (group.failed, group.retrying, group.sample_id) == (1, 0, cleanup.id)
     belay_jobs(action, cleanup.id)
     drain()
     prune(clock)

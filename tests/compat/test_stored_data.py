@@ -181,7 +181,7 @@ RESUME_GARAGE = """
     for name, handle in jobs.items():
         failed = client.list_jobs(kind="garage.supply")[0] if name == "outsource" else handle
         errors = str(failed.job.errors)
-        client.unfreeze(handle.id)
+        assert client.unfreeze(handle.id, confirm=True)  # Its key is more than a day old.
         charged, key = handle.result(timeout=60)
         results[name] = [charged, key in errors]
     print(json.dumps(results))
