@@ -160,6 +160,18 @@ def has_overrides(info: QueueInfo) -> bool:
     return info.opts is not None and (info.opts != {} or not (info.is_paused or info.paused_nodes))
 
 
+def has_pause(name: str, *, node: str | None = None) -> bool:
+    """Return whether a ``pause()`` call with the same ``node`` is in effect. A pause in the settings is not one."""
+    name, node = _check_name(name), _check_node(node)
+    rows = (row for row in storage_for_client().storage.list_queues() if row.name == name)
+    return any(row.paused if node is None else node in row.paused_nodes for row in rows)
+
+
+def is_paused_in_settings(name: str) -> bool:
+    """Return whether the settings pause a queue, which ``resume()`` can't undo."""
+    return _describe(name, None).is_paused
+
+
 def _check_name(name: str) -> str:
     return check_name("Queue name", name, InvalidQueue)
 

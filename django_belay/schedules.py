@@ -9,10 +9,11 @@ An unknown schedule name raises ``InvalidCron``. Each function has an async vari
 from __future__ import annotations
 
 import difflib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Literal
 
@@ -38,17 +39,26 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dumps, json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
+from django_belay.deferred import JoiningDeferred
 from django_belay.engine.clock import Clock
 from django_belay.engine.enqueueing.identity import is_undecided, require_decision
 from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit, track_first_runs
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
-from django_belay.parsing.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
+from django_belay.parsing import clean
+from django_belay.parsing.cron import (
+    CATCH_UP,
+    CatchUp,
+    find_zone,
+    get_timetable,
+    parse_schedule,
+    to_expression,
+)
 from django_belay.records.reserved import INPUT_ZONES_KEY
 from django_belay.records.tenancy import get_schema
 from django_belay.registry import registry
-from django_belay.storage.base import CronRow, Storage
+from django_belay.storage.base import CronRow, Inserted, Storage
 
 __all__ = [
     "Schedule",
@@ -87,7 +97,8 @@ class Schedule:
         origin: Whether the schedule is defined in the settings, in a stored row, or in both. A pause
             does not change it.
         updated_at: When the stored row last changed, or ``None`` if there is no row.
-        last_slot: The latest slot for which a job was enqueued.
+        last_slot: The latest slot that a worker has handled, even if a unique key prevented its job.
+        last_run: The slot of the last job that the schedule enqueued, or the time of a later ``run_now()``.
         next_run: The next slot, or ``None`` if the schedule is paused or invalid.
         problem: The error message if the schedule is invalid.
         is_registered: Whether this project defines a job function for ``kind``.
@@ -117,6 +128,7 @@ class Schedule:
     scheduler: str | None = None
     has_expression: bool = True
     schema: str | None = None
+    last_run: datetime | None = None
 
 
 def get(name: str) -> Schedule:
@@ -223,18 +235,23 @@ def resume(name: str) -> Schedule:
 def delete(name: str) -> None:
     """Delete a stored schedule. A schedule of the same name in the settings takes effect again.
 
-    The last enqueued slot is remembered, so recreating the schedule does not repeat it.
+    A paused schedule stays paused. The last slot is remembered, so recreating the schedule does not repeat it.
 
     Raises:
         InvalidCron: The schedule does not exist, or exists only in the settings.
     """
-    entry = _Schedules.read().find(name)
-    if not _storage().delete_cron(entry.name):
+    entries = _Schedules.read()
+    entry, restored = entries.find(name), entries.settings.get(name)
+    if entries.get_origin(name) == "settings":
         setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
         raise InvalidCron(
             f"Schedule {name!r:.80} is defined in {setting}. Remove it there, or pause it instead."
         )
-    if (restored := get_settings_schedules().get(name)) is not None:
+    if restored is not None and entry.paused and not restored.paused:
+        _storage().put_cron(to_pause_row(restored, paused=True), now=_now())
+        return
+    _storage().delete_cron(name)
+    if restored is not None:
         record_edit(_storage(), restored, _now())
 
 
@@ -253,8 +270,38 @@ def run_now(name: str) -> JobHandle:
         raise InvalidCron(
             entry.problem or f"Only {entry.scheduler}'s scheduler can build this schedule's job."
         )
-    job = build_job(entry, now)
-    return JobHandle.of_insertion(enqueue.insert_many([replace(job, cron_name=name)], now))
+    job = replace(build_job(entry, now), cron_name=name)
+
+    def after_insert(inserted: Sequence[Inserted]) -> None:
+        if not inserted[0].duplicate:
+            _record_run(name, now)
+        enqueue.send_job_enqueued([job], inserted)
+
+    return JobHandle.of_insertion(enqueue.insert_many([job], now, then=after_insert))
+
+
+def _record_run(name: str, now: datetime) -> None:
+    """Record a run after the caller's commit, because a lock on the record would hold up the regular runs."""
+    client = storage_for_client()
+    session, record = client.session, partial(client.storage.record_cron_run, name, now=now)
+    deferred = JoiningDeferred(record, "recording the run of a schedule")
+    if session.connection.in_atomic_block and session.is_in_callers_transaction():
+        deferred.schedule(session.connection.alias)
+    else:
+        deferred.run()
+
+
+def find_names(search: str = "") -> Sequence[str]:
+    """Return the sorted names of the schedules that have each word of ``search`` in their name or kind."""
+    words = clean(search).casefold().split()
+    texts = {name: f"{name} {entry.kind}".casefold() for name, entry in _Schedules.read().merged.items()}
+    return sorted(name for name, text in texts.items() if all(word in text for word in words))
+
+
+def get_many(names: Iterable[str]) -> Sequence[Schedule]:
+    """Return those of the named schedules that exist."""
+    entries = _Schedules.read()
+    return entries.describe(name for name in names if name in entries.merged)
 
 
 def make_scheduler(storage: Storage, *, clock: Clock | None = None, fires_hosted: bool = True) -> Scheduler:
@@ -277,7 +324,7 @@ def make_scheduler(storage: Storage, *, clock: Clock | None = None, fires_hosted
     )
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(frozen=True)
 class _Schedules:
     settings: Mapping[str, CronRow]
     rows: Mapping[str, CronRow]
@@ -288,7 +335,7 @@ class _Schedules:
             get_settings_schedules(reads_database=True), {row.name: row for row in _storage().list_crons()}
         )
 
-    @property
+    @cached_property
     def merged(self) -> dict[str, CronRow]:
         return merge_entries(self.settings, self.rows.values())
 
@@ -302,12 +349,24 @@ class _Schedules:
         raise InvalidCron(f"Unknown schedule {name!r:.80}. {hint}")
 
     def get(self, name: str) -> Schedule:
-        return self.describe(self.find(name), _storage().last_cron_slots())
+        return self.describe([self.find(name).name])[0]
 
-    def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
-        problem, next_run = _evaluate(entry)
+    def describe(self, names: Iterable[str]) -> Sequence[Schedule]:
+        storage, now = _storage(), _now()
+        last_slots, records, described = storage.last_cron_slots(), storage.list_cron_records(), []
+        for name in names:
+            last_slot, (recorded_slot, last_run) = last_slots.get(name), records.get(name, (None, None))
+            if last_slot is not None and (recorded_slot is None or recorded_slot < last_slot):
+                last_run = max(last_slot, last_run or last_slot)  # Another SDK has fired the slot.
+            described.append(self._describe(self.merged[name], last_slot, last_run, now))
+        return tuple(described)
+
+    def _describe(
+        self, entry: CronRow, last_slot: datetime | None, last_run: datetime | None, now: datetime
+    ) -> Schedule:
+        problem, next_run = _evaluate(entry, now)
         entry, _ = split_details(entry)
-        origin = self._origin(entry.name)
+        origin = self.get_origin(entry.name)
         hosted = entry if isinstance(entry, HostedSchedule) else None
         return Schedule(
             name=entry.name,
@@ -320,7 +379,8 @@ class _Schedules:
             paused=entry.paused,
             origin=origin,
             updated_at=entry.updated_at,
-            last_slot=last_slots.get(entry.name),
+            last_slot=last_slot,
+            last_run=last_run,
             next_run=next_run,
             problem=problem,
             is_registered=entry.kind in registry,
@@ -330,7 +390,7 @@ class _Schedules:
             schema=get_schema(get_meta(entry)),
         )
 
-    def _origin(self, name: str) -> Origin:
+    def get_origin(self, name: str) -> Origin:
         if name not in self.settings:
             return "row"
         return "settings" if name not in self.rows or self.rows[name].is_pause_row else "row over settings"
@@ -341,13 +401,12 @@ def _reject_external(entry: CronRow | None) -> None:
         raise external_schedule_error(entry.name)
 
 
-def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
+def _evaluate(entry: CronRow, now: datetime) -> tuple[str | None, datetime | None]:
     """Return a schedule's error message and its next slot. Either can be ``None``."""
-    now = _now()
     if isinstance(entry, HostedSchedule) and (entry.problem or not entry.has_expression):
         return entry.problem, None if entry.paused or entry.problem else entry.next_run
     try:
-        schedule = parse_schedule(entry.expression, entry.timezone)
+        timetable = get_timetable(entry.expression, entry.timezone)
         if not (is_external(entry) or isinstance(entry, HostedSchedule)):
             build_job(entry, now)
     except BelayError as error:
@@ -355,7 +414,7 @@ def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
         return None if is_external(entry) else str(error), None
     except Exception as error:  # A job's key callable failed. The other schedules must still be listed.
         return f"{type(error).__name__}: {error}", None
-    return None, None if entry.paused else next(schedule.after(now), None)
+    return None, None if entry.paused else timetable.around(now)[1]
 
 
 def _build_row(
@@ -474,8 +533,8 @@ def _now() -> datetime:
 # Defined last because it shadows the builtin.
 def list() -> Sequence[Schedule]:
     """Return all schedules, including invalid ones, ordered by name."""
-    entries, last_slots = _Schedules.read(), _storage().last_cron_slots()
-    return tuple(entries.describe(entry, last_slots) for _, entry in sorted(entries.merged.items()))
+    entries = _Schedules.read()
+    return entries.describe(sorted(entries.merged))
 
 
 acheck = make_async(check)

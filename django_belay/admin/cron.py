@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from zoneinfo import available_timezones
 
 from django import forms
+from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils import formats
 from django.utils.html import format_html
@@ -33,7 +36,7 @@ from django_belay.schedules import Schedule
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
 from .formatting import format_timestamp, schedule_badge, schedule_expression, with_problem
-from .object_actions import ObjectAction, call_with_name
+from .object_actions import ObjectAction, Result, describe_values
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
@@ -46,6 +49,9 @@ _UNREGISTERED: Final = _(
     "This schedule’s job is not registered in this project and may be run by another application. To save "
     "changes, select a registered job."
 )
+
+#: The fields whose values are left out of the admin log.
+_PAYLOAD_FIELDS: Final = ("input", "partition_key", "unique", "meta")
 
 #: Number of upcoming runs previewed before a schedule is saved.
 PREVIEW_RUNS: Final = 10
@@ -120,7 +126,7 @@ class CronForm(forms.Form):
         name = clean(self.cleaned_data["name"])
         if name in UNROUTABLE_NAMES:
             raise forms.ValidationError(_("This name cannot be used in a URL."))
-        if name in {schedule.name for schedule in schedules.list()}:
+        if name in schedules.find_names():
             raise forms.ValidationError(_("A schedule with this name already exists."))
         return name
 
@@ -253,12 +259,38 @@ def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[s
         yield "meta", schedule.options["meta"]
 
 
-def _run_now(name: str, data: dict[str, Any]) -> str:
+def _run_now(name: str, data: dict[str, Any]) -> Result:
     job = schedules.run_now(name)
     job_link = link(job.id, page_url("job_change", job.id))
     if job.duplicate:
-        return format_html(gettext("No job was enqueued because job {} already exists."), job_link)
-    return format_html(gettext("Job {} was enqueued."), job_link)
+        return Result(format_html(gettext("No job was enqueued because job {} already exists."), job_link))
+    return Result.logged(format_html(gettext("Job {} was enqueued."), job_link), _("Triggered manually."))
+
+
+def _pause(name: str, data: dict[str, Any]) -> Result:
+    if schedules.get(name).paused:
+        return Result(gettext("The schedule is already paused."))
+    schedules.pause(name)
+    return Result.logged(gettext("Schedule paused."), _("Paused."))
+
+
+def _resume(name: str, data: dict[str, Any]) -> Result:
+    if not schedules.get(name).paused:
+        return Result(gettext("The schedule is not paused."))
+    schedules.resume(name)
+    return Result.logged(gettext("Schedule resumed."), _("Resumed."))
+
+
+def _delete(name: str, data: dict[str, Any]) -> Result:
+    schedules.delete(name)
+    restored = schedules.get_many([name])
+    if not restored:
+        return Result.logged(gettext("Schedule deleted."), _("Deleted."))
+    if restored[0].paused:
+        return Result.logged(
+            gettext("The schedule follows its settings again, and is paused."), _("Reset to settings.")
+        )
+    return Result.logged(gettext("The schedule follows its settings again."), _("Reset to settings."))
 
 
 ACTIONS: Final[Sequence[ObjectAction]] = (
@@ -269,7 +301,6 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
         title=_("Run %(name)s now"),
         description=_("One job will be enqueued immediately. The next scheduled run is not affected."),
         perform=_run_now,
-        log_message=_("Triggered manually."),
     ),
     ObjectAction(
         name="pause",
@@ -279,8 +310,7 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
         description=_(
             "The schedule will not run until it is resumed. Runs missed while it is paused are skipped."
         ),
-        perform=call_with_name(schedules.pause, _("Schedule paused.")),
-        log_message=_("Paused."),
+        perform=_pause,
     ),
     ObjectAction(
         name="resume",
@@ -288,8 +318,7 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
         permission="change_cron",
         title=_("Resume %(name)s"),
         description=_("The schedule will resume at its next scheduled time."),
-        perform=call_with_name(schedules.resume, _("Schedule resumed.")),
-        log_message=_("Resumed."),
+        perform=_resume,
     ),
     ObjectAction(
         name="delete",
@@ -298,19 +327,20 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
         title=_("Delete %(name)s"),
         description=_(
             "The runtime definition will be deleted. If a schedule with the same name is defined in "
-            "settings, it will apply again."
+            "settings, it will apply again. A paused schedule stays paused."
         ),
-        perform=call_with_name(schedules.delete, _("Schedule deleted.")),
-        log_message=_("Deleted."),
+        perform=_delete,
         redirect_to_list=True,
     ),
 )
 
 
-def get_list_rows() -> Iterator[tuple[str, dict[str, str]]]:
-    now = conf.clock().now()
-    for schedule in schedules.list():
-        yield schedule.name, _summary(schedule, now)
+def get_list_context(request: HttpRequest, per_page: int) -> dict[str, Any]:
+    """Return one page of the schedules that match the search. Only these are validated and evaluated."""
+    query, now = request.GET.get("q", ""), conf.clock().now()
+    page = Paginator(schedules.find_names(query), per_page).get_page(request.GET.get("p"))
+    rows = [(schedule.name, _summary(schedule, now)) for schedule in schedules.get_many(page.object_list)]
+    return {"rows": rows, "page": page, "query": query}
 
 
 def find(name: str) -> Schedule:
@@ -326,7 +356,8 @@ def edit(
     if form.is_valid():
         entry, warning = form.entry(), form.get_queue_warning()
         digest = _preview_digest(entry, warning)
-        if request.POST.get("seen") == digest and _save(model_admin, request, entry):
+        is_seen = request.POST.get("seen") == digest
+        if is_seen and model_admin.apply_change(request, entry["name"], partial(_save, form)):
             return HttpResponseRedirect(model_admin.change_url(entry["name"]))
         slots = parse_schedule(entry["expression"], entry["timezone"]).after(conf.clock().now())
         runs = list(islice(slots, PREVIEW_RUNS))
@@ -363,17 +394,26 @@ def _detail_context(
     }
 
 
-def _save(model_admin: CronAdmin, request: HttpRequest, entry: dict[str, Any]) -> bool:
-    def put() -> str:
-        schedules.put(**entry)
-        return gettext("Schedule saved.")
+def _save(form: CronForm) -> Result:
+    old, new = form.schedule, schedules.put(**form.entry())
+    if old is not None and replace(old, next_run=new.next_run) == new:
+        return Result(gettext("Nothing was changed."))
+    before, after = {} if old is None else _initial(old, {}), _initial(new, {})
+    payloads = [
+        name for name in _PAYLOAD_FIELDS if (before.pop(name, None) or None) != (after.pop(name) or None)
+    ]
 
-    return model_admin.apply_change(
-        request,
-        entry["name"],
-        put,
-        log_message=lambda: gettext("Set expression to %(expression)s and job to %(kind)s.") % entry,
-    )
+    def describe() -> str:
+        sentences = [describe_values(form, _with_labels(before), _with_labels(after))]
+        sentences += [gettext("%(field)s changed.") % {"field": form.fields[name].label} for name in payloads]
+        return " ".join(sentences).strip() or gettext("Schedule saved.")
+
+    return Result(gettext("Schedule saved."), describe)
+
+
+def _with_labels(values: Mapping[str, Any]) -> dict[str, Any]:
+    policy = values.get("catch_up")
+    return {**values, "catch_up": policy and f"“{_CATCH_UP.get(policy, policy)}”"}
 
 
 _ORIGINS: Final = {
@@ -384,7 +424,7 @@ _ORIGINS: Final = {
 
 
 def _summary(schedule: Schedule, now: datetime) -> dict[str, str]:
-    last, next_run = schedule.last_slot, schedule.next_run
+    last, next_run = schedule.last_run, schedule.next_run
     source = schedule.scheduler or str(_ORIGINS[schedule.origin])
     return {
         gettext("State"): with_problem(schedule_badge(schedule), schedule.problem or ""),

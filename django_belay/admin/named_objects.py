@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from django.contrib.admin.utils import unquote
@@ -46,9 +46,9 @@ class ObjectActionAdmin(BelayModelAdmin):
         return pages.object_actions.action_view(self, request, object_id, deed)
 
     def apply_change(
-        self, request: HttpRequest, name: str, work: Callable[[], str], *, log_message: Callable[[], str]
+        self, request: HttpRequest, name: str, work: Callable[[], pages.object_actions.Result]
     ) -> bool:
-        return pages.object_actions.apply_change(self, request, name, work, log_message=log_message)
+        return pages.object_actions.apply_change(self, request, name, work)
 
     def change_url(self, name: str) -> str:
         return page_url(f"{self.opts.model_name}_change", name)
@@ -69,8 +69,8 @@ class NamedObjectAdmin(ObjectActionAdmin):
 
     caption: ClassVar[pages.definitions.Text]
 
-    def get_list_rows(self) -> Iterable[tuple[str, dict[str, str]]]:
-        """Return each object's name and its table cells, keyed by column heading."""
+    def get_list_context(self, request: HttpRequest) -> dict[str, Any]:
+        """Return the list's context. Its ``rows`` are each object's name and its cells, keyed by column heading."""
         raise NotImplementedError
 
     def find(self, name: str) -> Any:
@@ -88,6 +88,8 @@ class NamedObjectAdmin(ObjectActionAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """List all objects, including those defined only in settings."""
         self.require_view_permission(request)
+        context = self.get_list_context(request)
+        context["rows"] = [(link(name, self.change_url(name)), cells) for name, cells in context["rows"]]
         return self.render_page(
             request,
             "named_list",
@@ -95,9 +97,8 @@ class NamedObjectAdmin(ObjectActionAdmin):
             is_object_page=False,
             caption=self.caption,
             heading=capfirst(self.opts.verbose_name),
-            rows=[(link(name, self.change_url(name)), cells) for name, cells in self.get_list_rows()],
             may_add=self.has_add_permission(request),
-            **(extra_context or {}),
+            **{**context, **(extra_context or {})},
         )
 
     @method_decorator(transaction.non_atomic_requests)
@@ -130,8 +131,8 @@ class QueueAdmin(NamedObjectAdmin):
 
     object_actions = classproperty(lambda cls: pages.queue.ACTIONS)
 
-    def get_list_rows(self) -> Iterator[tuple[str, dict[str, str]]]:
-        return pages.queue.get_list_rows()
+    def get_list_context(self, request: HttpRequest) -> dict[str, Any]:
+        return {"rows": pages.queue.get_list_rows()}
 
     def find(self, name: str) -> pages.QueueInfo:
         return pages.queue.find(name)
@@ -150,8 +151,8 @@ class CronAdmin(NamedObjectAdmin):
     def has_add_permission(self, request: HttpRequest) -> bool:
         return self.can_change(request)
 
-    def get_list_rows(self) -> Iterator[tuple[str, dict[str, str]]]:
-        return pages.cron.get_list_rows()
+    def get_list_context(self, request: HttpRequest) -> dict[str, Any]:
+        return pages.cron.get_list_context(request, self.list_per_page)
 
     def find(self, name: str) -> pages.Schedule:
         return pages.cron.find(name)

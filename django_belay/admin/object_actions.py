@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -12,7 +12,7 @@ from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.utils.safestring import SafeString
+from django.utils.translation import gettext
 
 from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
@@ -27,6 +27,24 @@ if TYPE_CHECKING:
     from django_belay.admin.named_objects import ObjectActionAdmin
 
 
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What an action or a form did.
+
+    Attributes:
+        message: The message for the user.
+        describe: Returns the entry for the admin log. It is ``None`` if nothing changed.
+    """
+
+    message: Text
+    describe: Callable[[], str] | None = None
+
+    @classmethod
+    def logged(cls, message: Text, entry: Text) -> Result:
+        """Return the result of a change whose log entry is a lazily translated text."""
+        return cls(message, lambda: str(entry))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectAction:
     """An admin action on a single queue, schedule or rate limit.
@@ -37,8 +55,7 @@ class ObjectAction:
         permission: The codename of the required permission.
         title: The confirmation page's title and submit label. ``%(name)s`` is the object's name.
         description: The explanation on the confirmation page.
-        perform: Called with the object's name and the cleaned form data. Returns a success message.
-        log_message: The message for the admin log.
+        perform: Called with the object's name and the cleaned form data.
         form: The form on the confirmation page.
         redirect_to_list: Whether to return to the list, because the object may no longer exist.
     """
@@ -48,20 +65,32 @@ class ObjectAction:
     permission: str
     title: Text
     description: Text
-    perform: Callable[[str, dict[str, Any]], str | SafeString]
-    log_message: Text
+    perform: Callable[[str, dict[str, Any]], Result]
     form: type[forms.Form] = forms.Form
     redirect_to_list: bool = False
 
 
-def call_with_name(change: Callable[[str], object], message: Text) -> Callable[[str, dict[str, Any]], str]:
-    """Return the ``perform`` function of an action that has no form and always the same success message."""
+def describe_values(form: forms.Form, before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
+    """Return a sentence for each of the form's fields whose value differs. The values must not be payloads."""
+    sentences = []
+    for name, field in form.fields.items():
+        old, new = _format_value(field, before.get(name)), _format_value(field, after.get(name))
+        if old == new:
+            continue
+        if not old:
+            text = gettext("%(field)s set to %(new)s.")
+        elif not new:
+            text = gettext("%(field)s cleared (was %(old)s).")
+        else:
+            text = gettext("%(field)s changed from %(old)s to %(new)s.")
+        sentences.append(text % {"field": field.label, "old": old, "new": new})
+    return " ".join(sentences)
 
-    def perform(name: str, data: dict[str, Any]) -> str:
-        change(name)
-        return str(message)
 
-    return perform
+def _format_value(field: forms.Field, value: Any) -> str:
+    if isinstance(field, forms.BooleanField):
+        return gettext("yes") if value else ""
+    return "" if value is None else sanitize(str(value))
 
 
 def action_view(
@@ -81,33 +110,26 @@ def action_view(
     if not is_confirmed or not form.is_valid():
         title, back = action.title % {"name": sanitize(name)}, model_admin.change_url(name)
         return model_admin.render_page(request, "confirm_one", title, action=action, form=form, back=back)
-    is_done = model_admin.apply_change(
-        request,
-        name,
-        lambda: action.perform(name, form.cleaned_data),
-        log_message=lambda: str(action.log_message),
-    )
+    is_done = model_admin.apply_change(request, name, lambda: action.perform(name, form.cleaned_data))
     if is_done and action.redirect_to_list:
         return HttpResponseRedirect(page_url(f"{model_admin.opts.model_name}_changelist"))
     return HttpResponseRedirect(model_admin.change_url(name))
 
 
 def apply_change(
-    model_admin: ObjectActionAdmin,
-    request: HttpRequest,
-    name: str,
-    work: Callable[[], str],
-    *,
-    log_message: Callable[[], str],
+    model_admin: ObjectActionAdmin, request: HttpRequest, name: str, work: Callable[[], Result]
 ) -> bool:
-    """Call ``work``, log the change and show its message or error. Return whether it succeeded."""
+    """Call ``work``, log what it changed and show its message or error. Return whether it raised no error."""
     try:
-        message = work()
+        result = work()
     except BelayError as error:
         model_admin.message_user(request, str(error), messages.ERROR)
         return False
-    log_changes(request, [model_admin.get_logged_object(name)], log_message)
+    if result.describe is None:
+        model_admin.message_user(request, result.message, messages.WARNING)
+        return True
+    log_changes(request, [model_admin.get_logged_object(name)], result.describe)
     with suppress(BelayError):  # The change succeeded even if the index is behind.
         wait_for_index()
-    model_admin.message_user(request, message)
+    model_admin.message_user(request, result.message)
     return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django import forms
@@ -29,7 +30,7 @@ from django_belay.queues import QueueInfo
 
 from .base import has_perm
 from .formatting import with_problem
-from .object_actions import ObjectAction, call_with_name
+from .object_actions import ObjectAction, Result, describe_values
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import jobs_url
@@ -130,7 +131,21 @@ class QueueForm(forms.Form):
         if data["limit_min"] is not None and data["limit_max"] is None:
             self.add_error("limit_max", gettext("This field is required when min concurrency is set."))
             return data
-        if is_rate(text := self["rate_allowed"].data or ""):
+        if data["partition_key"] and not data["partition_column"]:
+            self.add_error("partition_column", gettext("This field is required when a partition key is set."))
+            return data
+        if data["partition_column"] and not data["partition_key"]:
+            self.add_error("partition_key", gettext("This field is required when the queue is partitioned."))
+            return data
+        if data["rate_allowed"] is None:
+            # The details that the form filled in go with the limit, but one that the user has entered needs it.
+            if any(name.startswith("rate_") and _is_set(data[name]) for name in self.changed_data):
+                self.add_error(
+                    "rate_allowed", gettext("This field is required when another rate option is set.")
+                )
+                return data
+            data |= {f"rate_{key}": None for key in queue_opts.RATE_KEYS}
+        elif is_rate(text := self["rate_allowed"].data or ""):
             period = parse_rate(text)[1]
             if data["rate_period"] not in (None, period):
                 self.add_error(
@@ -143,6 +158,10 @@ class QueueForm(forms.Form):
             subject = "This value" if finding.path in _FIELDS else ".".join(finding.path)
             self.add_error(_FIELDS.get(finding.path), f"{subject} {finding.message}. {finding.hint}")
         return data
+
+
+def _is_set(value: object) -> bool:
+    return value not in (None, "") and value is not False
 
 
 def _to_initial(stored: object) -> dict[str, Any]:
@@ -162,7 +181,7 @@ def _to_initial(stored: object) -> dict[str, Any]:
 def _to_options(data: Mapping[str, Any]) -> dict[str, Any]:
     """Convert cleaned form data to queue options, omitting blank fields."""
     values = {key: data[f"rate_{key}"] for key in queue_opts.RATE_KEYS}
-    rate = {key: value for key, value in values.items() if value not in (None, "") and value is not False}
+    rate = {key: value for key, value in values.items() if _is_set(value)}
     minimum, maximum = data["limit_min"], data["limit_max"]
     partition = [data["partition_column"], data["partition_key"]]
     opts = {
@@ -187,22 +206,44 @@ class NodeForm(forms.Form):
         self.fields["node"].choices = [everywhere, *((node, node) for node in nodes)]  # type: ignore[attr-defined]
 
 
-def _pause(name: str, data: dict[str, Any]) -> str:
-    queues.pause(name, node=data["node"] or None)
-    if data["node"]:
-        return gettext("Queue paused on %(node)s.") % {"node": data["node"]}
-    return gettext("Queue paused.")
+def _pause(name: str, data: dict[str, Any]) -> Result:
+    node = data["node"] or None
+    if queues.has_pause(name, node=node):
+        return Result(gettext("The queue is already paused."))
+    queues.pause(name, node=node)
+    if node is None:
+        return Result.logged(gettext("Queue paused."), _("Paused."))
+    return Result(gettext("Queue paused on %(node)s.") % data, lambda: gettext("Paused on %(node)s.") % data)
 
 
-def _resume(name: str, data: dict[str, Any]) -> str:
-    info = queues.resume(name, node=data["node"] or None)
-    if info.is_paused:
-        return gettext("The queue is still paused on all nodes, either in settings or at runtime.")
-    if info.paused_nodes:
-        return gettext("Queue resumed, but it is still paused on %(nodes)s.") % {
-            "nodes": ", ".join(info.paused_nodes)
-        }
-    return gettext("Queue resumed.")
+def _resume(name: str, data: dict[str, Any]) -> Result:
+    node = data["node"] or None
+    had_pause = queues.has_pause(name, node=node)
+    info = queues.resume(name, node=node) if had_pause else queues.get(name)
+    if queues.is_paused_in_settings(name):
+        message = gettext("The queue is still paused in settings.")
+    elif info.is_paused:
+        message = gettext("The queue is still paused on all nodes.")
+    elif info.paused_nodes:
+        text = gettext("The queue is still paused on %(nodes)s. Select a node to resume it there.")
+        message = text % {"nodes": ", ".join(info.paused_nodes)}
+    else:
+        message = gettext("Queue resumed.") if had_pause else gettext("The queue is not paused.")
+    if not had_pause:
+        return Result(message)
+    if node is not None:
+        return Result(message, lambda: gettext("Pause on %(node)s removed.") % data)
+    return Result.logged(message, _("Pause for all nodes removed.") if info.is_paused else _("Resumed."))
+
+
+def _forget(name: str, data: dict[str, Any]) -> Result:
+    before = _to_initial(queues.get(name).opts or {})
+    if not queues.delete(name):
+        return Result(gettext("The queue already follows its settings."))
+    return Result(
+        gettext("Queue reset to its settings."),
+        lambda: " ".join([gettext("Reset to settings."), describe_values(QueueForm(), before, {})]).rstrip(),
+    )
 
 
 ACTIONS: Final[Sequence[ObjectAction]] = (
@@ -216,7 +257,6 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
             "continue, and new jobs will wait."
         ),
         perform=_pause,
-        log_message=_("Paused."),
         form=NodeForm,
     ),
     ObjectAction(
@@ -229,7 +269,6 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
             "nodes must be resumed separately. A queue that is paused in settings stays paused."
         ),
         perform=_resume,
-        log_message=_("Resumed."),
         form=NodeForm,
     ),
     ObjectAction(
@@ -238,8 +277,7 @@ ACTIONS: Final[Sequence[ObjectAction]] = (
         permission="change_queue",
         title=_("Reset queue %(name)s to its settings"),
         description=_("All limits and pauses set at runtime will be removed."),
-        perform=call_with_name(queues.delete, _("Queue reset to its settings.")),
-        log_message=_("Reset to settings."),
+        perform=_forget,
     ),
 )
 
@@ -256,13 +294,14 @@ def find(name: str) -> QueueInfo:
 def edit(
     model_admin: QueueAdmin, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]
 ) -> HttpResponse:
-    is_post = request.method == "POST"
-    form = QueueForm(request.POST) if is_post else QueueForm(initial=_to_initial(obj.opts or {}))
-    if form.is_valid() and _save(model_admin, request, obj.name, form):
+    form = QueueForm(request.POST if request.method == "POST" else None, initial=_to_initial(obj.opts or {}))
+    if form.is_valid() and model_admin.apply_change(request, obj.name, partial(_save, obj, form)):
         return HttpResponseRedirect(model_admin.change_url(obj.name))
-    has_overrides = queues.has_overrides(obj)
-    paused = obj.is_paused or bool(obj.paused_nodes)
-    available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
+    available = {
+        "pause": not obj.is_paused,
+        "resume": bool(obj.paused_nodes) or queues.has_pause(obj.name),
+        "forget": obj.opts is not None,
+    }
     action_names = [name for name in available if available[name]]
     return model_admin.render_page(
         request,
@@ -284,16 +323,16 @@ def edit(
     )
 
 
-def _save(model_admin: QueueAdmin, request: HttpRequest, name: str, form: QueueForm) -> bool:
-    def put() -> str:
-        queues.put(name, **form.opts)
-        return ngettext(
-            "Queue saved. Workers will apply the change within %(count)s second.",
-            "Queue saved. Workers will apply the change within %(count)s seconds.",
-            round(conf.get().sync_interval_s),
-        ) % {"count": round(conf.get().sync_interval_s)}
-
-    return model_admin.apply_change(request, name, put, log_message=lambda: gettext("Limits changed."))
+def _save(info: QueueInfo, form: QueueForm) -> Result:
+    if queues.check(info.name, form.opts) == (info.opts or {}):
+        return Result(gettext("Nothing was changed."))
+    after, seconds = _to_initial(queues.put(info.name, **form.opts).opts), round(conf.get().sync_interval_s)
+    message = ngettext(
+        "Queue saved. Workers will apply the change within %(count)s second.",
+        "Queue saved. Workers will apply the change within %(count)s seconds.",
+        seconds,
+    ) % {"count": seconds}
+    return Result(message, lambda: describe_values(form, form.initial, after) or gettext("Limits changed."))
 
 
 def _summary(info: QueueInfo) -> dict[str, str]:
@@ -327,7 +366,8 @@ def _describe_keys(info: QueueInfo) -> dict[str, Any] | None:
 
 def _status_badge(info: QueueInfo) -> SafeString:
     if info.is_paused:
-        return format_html('<span class="belay-state belay-paused">{}</span>', gettext("paused"))
+        text = gettext("paused in settings") if queues.is_paused_in_settings(info.name) else gettext("paused")
+        return format_html('<span class="belay-state belay-paused">{}</span>', text)
     if info.paused_nodes:
         nodes = gettext("paused on %(nodes)s") % {"nodes": ", ".join(info.paused_nodes)}
         return format_html('<span class="belay-state belay-paused">{}</span>', nodes)

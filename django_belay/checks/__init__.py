@@ -502,8 +502,7 @@ def _check_overridden_schedules(config: conf.Settings) -> Iterator[checks.CheckM
                 yield checks.Warning(
                     f'A stored schedule overrides BELAY["CRONS"]["{row.name}"], so changes to that entry have '
                     "no effect. Earlier releases stored one whenever an entry was paused.",
-                    hint=f"Run 'manage.py belay_cron delete {row.name}'{' and pause it again' if row.paused else ''}, "
-                    "or remove the entry.",
+                    hint=f"Run 'manage.py belay_cron delete {row.name}', or remove the entry.",
                     id="belay.W042",
                 )
 

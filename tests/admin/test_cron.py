@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from html import unescape
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ from django.urls import reverse
 
 from django_belay import client as belay
 from django_belay import schedules
+from django_belay._api.cron_job import build_job
 from django_belay.admin import cron
 from django_belay.admin.urls import page_url
 from django_belay.exceptions import InvalidCron
@@ -30,6 +32,7 @@ from tests.project_kind import ADMIN
 pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 ADD = reverse("admin:belay_cron_add")
+LIST = reverse("admin:belay_cron_changelist")
 ENTRY = {
     "name": "digest",
     "expression": "0 8 * * 1-5",
@@ -300,3 +303,85 @@ def test_fixed_hour_needs_a_time_zone_outside_utc(admin_client: Client) -> None:
     assert (
         not admin_client.post(ADD, {**ENTRY, "timezone": "", "expression": "@hourly"}).context["form"].errors
     )
+
+
+def get_history() -> list[str]:
+    return [entry.change_message for entry in LogEntry.objects.filter(object_id="digest").order_by("pk")]
+
+
+def test_history_has_the_changed_values_but_no_payloads(admin_client: Client) -> None:
+    save(admin_client, ADD, **ENTRY)
+    changes = {"timezone": "Asia/Tokyo", "catch_up": "all", "priority": "", "unique": "Jane Doe"}
+    save(admin_client, change_url("digest"), **{**ENTRY, **changes, "input": '{"order_id": 987654321}'})
+    assert get_history()[1] == (
+        "Time zone changed from Europe/Berlin to Asia/Tokyo. Missed runs changed from “Skip all” to “Run all”. "
+        "Priority cleared (was 2). Input changed. Unique key changed."
+    )
+
+
+def test_history_omits_what_changed_nothing(admin_client: Client) -> None:
+    for url in (ADD, change_url("digest")):
+        save(admin_client, url, **ENTRY, unique="key")
+    assert run_action(admin_client, "resume") == "The schedule is not paused."
+    for action, message in (("pause", "is already paused"), ("run", "No job was enqueued")):
+        run_action(admin_client, action)
+        assert message in run_action(admin_client, action)
+    assert get_history()[1:] == ["Paused.", "Triggered manually."]
+
+
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_overview_links_to_the_job_of_the_last_run(admin_client: Client, is_manual: bool) -> None:
+    schedules.put("digest", "@hourly", "belay_testapp.plain", {"number": 1}, unique="key")
+    now = datetime.now(UTC)
+    first, skipped = (now.replace(microsecond=0) - timedelta(hours=hours) for hours in (2, 1))
+    if is_manual:
+        schedules.run_now("digest")
+    for slot in (first, skipped):
+        job = build_job(storage().list_crons()[0], now)
+        storage().fire_cron(replace(job, cron_name="digest", cron_slot=slot), now=now)
+    wait_for_index()
+    [handle] = belay.list_jobs()
+    [(_, cells)] = admin_client.get(reverse("admin:belay_overview")).context["schedules"]
+    assert page_url("job_change", handle.id) in cells["Last run"]
+    last_run = schedules.get("digest").last_run
+    assert last_run is not None
+    assert last_run > skipped if is_manual else last_run == first
+    for page in (LIST, change_url("digest")):
+        assert last_run.isoformat() in admin_client.get(page).content.decode()
+
+
+def test_deleting_the_override_keeps_the_pause(admin_client: Client) -> None:
+    with override_belay(
+        CRONS={"digest": {"expression": "@hourly", "kind": "belay_testapp.plain", "input": {"number": 1}}}
+    ):
+        run_action(admin_client, "pause")
+        save(admin_client, change_url("digest"), **ENTRY)
+        assert run_action(admin_client, "delete") == "The schedule follows its settings again, and is paused."
+        assert "digest paused @hourly" in page_text(admin_client.get(LIST))
+
+
+@pytest.mark.parametrize(
+    ("params", "count", "first"),
+    [
+        ({}, 50, "Müller & Co"),
+        ({"p": "3"}, 50, "customer-099"),
+        ({"p": "99"}, 1, "customer-249"),
+        ({"p": "x"}, 50, "Müller & Co"),
+        ({"q": " CUSTOMER-24 "}, 10, "customer-240"),
+        ({"q": "customer-", "p": "2"}, 50, "customer-050"),
+        ({"q": "MÜLLER &"}, 1, "Müller & Co"),
+        ({"q": "testapp.echo"}, 1, "Müller & Co"),
+        ({"q": "plain 007"}, 1, "customer-007"),
+        ({"q": "Jane Doe"}, 0, None),
+        ({"q": "\0"}, 0, None),
+    ],
+)
+def test_list_is_paged_and_searched(
+    admin_client: Client, params: dict[str, str], count: int, first: str | None
+) -> None:
+    entry = {"expression": "@hourly", "kind": "belay_testapp.plain", "input": {"number": 1}}
+    schedules.put("Müller & Co", "@hourly", "belay_testapp.echo", {"value": "Jane Doe"})
+    with override_belay(CRONS={f"customer-{number:03}": entry for number in range(250)}):
+        page = admin_client.get(LIST, params)
+    names = re.findall(r'<th scope="row"><a href="[^"]*">([^<]*)', page.content.decode())
+    assert (len(names), unescape(names[0]) if names else None) == (count, first)

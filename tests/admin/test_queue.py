@@ -36,6 +36,10 @@ def run_action(client: Client, action: str, name: str = "mail", **data: Any) -> 
     return [str(message) for message in get_messages(response.wsgi_request)]
 
 
+def get_history() -> list[str]:
+    return [entry.change_message for entry in LogEntry.objects.filter(object_id="mail").order_by("pk")]
+
+
 def test_queue_from_settings_is_displayed(admin_client: Client) -> None:
     listing = page_text(admin_client.get(reverse("admin:belay_queue_changelist")))
     assert "mail active Concurrency: 5 per process settings" in listing
@@ -48,10 +52,7 @@ def test_pause_and_resume(admin_client: Client) -> None:
     assert "mail paused" in page_text(admin_client.get(reverse("admin:belay_queue_changelist")))
     assert run_action(admin_client, "resume") == ["Queue resumed."]
     assert not queues.get("mail").is_paused
-    assert [entry.change_message for entry in LogEntry.objects.filter(object_id="mail").order_by("pk")] == [
-        "Paused.",
-        "Resumed.",
-    ]
+    assert get_history() == ["Paused.", "Resumed."]
     assert "Resumed." in page_text(admin_client.get(reverse("admin:belay_queue_history", args=["mail"])))
 
 
@@ -105,9 +106,63 @@ def test_all_options_round_trip(admin_client: Client) -> None:
     page = admin_client.get(PAGE)
     assert {name: str(page.context["form"][name].value()) for name in ALL_OPTIONS} == ALL_OPTIONS
     assert "Rate limit: 1,000 per 60 s (shared resource openai)" in page_text(page)
-    assert LogEntry.objects.get(object_id="mail").change_message == "Limits changed."
+    assert "Rate limit set to 1000. Rate period set to 60." in get_history()[0]
     assert run_action(admin_client, "forget") == ["Queue reset to its settings."]
     assert queues.get("mail").opts is None
+    assert get_history()[1].startswith("Reset to settings. Concurrency cleared (was 8).")
+
+
+def get_shown_values(client: Client) -> dict[str, Any]:
+    return {field.name: field.value() for field in client.get(PAGE).context["form"] if field.value()}
+
+
+@pytest.mark.parametrize("cleared", [["rate_allowed"], ["rate_allowed", "rate_period"]])
+def test_clearing_the_rate_removes_the_limit(admin_client: Client, cleared: list[str]) -> None:
+    queues.put("mail", limit=2, rate={"allowed": 5, "period": 60, "resource": "smtp", "strict": True})
+    data = {**get_shown_values(admin_client), **dict.fromkeys(cleared, ""), "limit_max": "3"}
+    assert admin_client.post(PAGE, data).status_code == 302
+    assert queues.get("mail").opts == {"limit": 3}
+    assert get_history() == [
+        "Concurrency changed from 2 to 3. Rate limit cleared (was 5). Rate period cleared (was 60). "
+        "Estimated units per job cleared (was 1). Shared resource cleared (was smtp). "
+        "Strict rate limit cleared (was yes)."
+    ]
+
+
+@pytest.mark.parametrize("opts", [None, {"limit": 2, "rate": {"allowed": 5, "period": 60}}])
+def test_unchanged_form_is_not_saved(admin_client: Client, opts: dict[str, Any] | None) -> None:
+    before = queues.put("mail", **opts) if opts else queues.get("mail")
+    page = admin_client.post(PAGE, get_shown_values(admin_client), follow=True)
+    assert "Nothing was changed." in page_text(page)
+    assert (queues.get("mail"), get_history()) == (before, [])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("pauses", "buttons", "action", "node", "message", "history"),
+    [
+        ("", "Pause", "resume", "", "The queue is not paused.", []),
+        ("", "Pause", "forget", "", "already follows its settings", []),
+        ("", "Pause", "pause", "gpu", "Queue paused on gpu.", ["Paused on gpu."]),
+        ("all", "Resume Reset", "pause", "", "The queue is already paused.", []),
+        ("all", "Resume Reset", "resume", "gpu", "still paused on all nodes", []),
+        ("gpu", "Pause Resume Reset", "resume", "", "still paused on gpu", []),
+        ("gpu", "Pause Resume Reset", "resume", "gpu", "Queue resumed.", ["Pause on gpu removed."]),
+        ("settings", "", "resume", "", "still paused in settings", []),
+        ("settings all", "Resume Reset", "resume", "", "in settings", ["Pause for all nodes removed."]),
+    ],
+)
+def test_buttons_and_history_follow_the_pauses(
+    admin_client: Client, pauses: str, buttons: str, action: str, node: str, message: str, history: list[str]
+) -> None:
+    queues.pause("ai", node="gpu")
+    with override_belay(QUEUES={"mail": {"paused": "settings" in pauses}}):
+        for place in set(pauses.split()) - {"settings"}:
+            queues.pause("mail", node=None if place == "all" else place)
+        offered = admin_client.get(PAGE).context["action_buttons"]
+        assert [label.split()[0] for label, _ in offered] == buttons.split()
+        assert message in run_action(admin_client, action, node=node)[0]
+    assert get_history() == history
 
 
 @pytest.mark.parametrize(
@@ -117,7 +172,10 @@ def test_all_options_round_trip(admin_client: Client) -> None:
         ({"limit_min": "2"}, "limit_max"),
         ({"limit_max": "0"}, "limit_max"),
         ({"rate_allowed": "5"}, "rate_period"),
-        ({"partition_key": "tenant"}, "partition_key"),
+        ({"rate_period": "60"}, "rate_allowed"),
+        ({"rate_estimate": "0"}, "rate_allowed"),
+        ({"rate_strict": "on"}, "rate_allowed"),
+        ({"partition_key": "tenant"}, "partition_column"),
         ({"partition_column": "input"}, "partition_key"),
     ],
 )
@@ -125,6 +183,7 @@ def test_invalid_options_show_field_error(admin_client: Client, data: dict[str, 
     page = admin_client.post(PAGE, data)
     assert page.status_code == 200
     assert field in page.context["form"].errors
+    assert "cannot be [" not in page_text(page)
     assert queues.get("mail").opts is None
 
 

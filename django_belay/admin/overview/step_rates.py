@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
@@ -13,12 +13,19 @@ from django.utils.translation import gettext_lazy
 from django_belay._api.formatting import format_duration, format_number
 from django_belay._api.step_rates import lift_pause
 from django_belay.admin.formatting import time_tag, tone_badge
-from django_belay.admin.object_actions import ObjectAction, call_with_name
+from django_belay.admin.object_actions import ObjectAction, Result
 from django_belay.admin.payload import sanitize
 from django_belay.contract.admission import Rate
 from django_belay.explanation.times import format_relative
 from django_belay.problems.metrics import Metrics
 from django_belay.problems.step_rates import RateUsage
+
+
+def _lift(name: str, data: dict[str, Any]) -> Result:
+    if not lift_pause(name):
+        return Result(_("The rate limit is not paused."))
+    return Result.logged(_("Pause lifted."), gettext_lazy("Pause lifted."))
+
 
 RATE_ACTIONS: Final[Sequence[ObjectAction]] = (
     ObjectAction(
@@ -30,8 +37,7 @@ RATE_ACTIONS: Final[Sequence[ObjectAction]] = (
             "The waiting jobs of all keys will continue. A job that raised RetryAfter keeps its own delay "
             "unless you reschedule it."
         ),
-        perform=call_with_name(lift_pause, gettext_lazy("Pause lifted.")),
-        log_message=gettext_lazy("Pause lifted."),
+        perform=_lift,
     ),
 )
 

@@ -100,6 +100,7 @@ def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]
         "workers": list(_workers(metrics)),
         "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
         "schedules": list(_schedules(request, metrics)),
+        "can_view_schedules": has_perm(request, "view_cron"),
         "schedule_count": len(metrics.schedules),
         **get_cost_context(metrics.now),
         "storage": list(_storage(metrics)),
@@ -170,18 +171,8 @@ def _format_count(value: JSON) -> str:
 def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a table row for each schedule."""
     can_view = has_perm(request, "view_cron")
-    listed, last = metrics.schedules[:MAX_SCHEDULES], Q()
-    for schedule in listed:
-        if schedule.last_slot is not None:
-            last |= Q(cron_name=schedule.name, cron_slot=schedule.last_slot)
-    jobs = (
-        {
-            job.cron_name: job
-            for job in with_display_state(Job.objects.filter(last).only("state", "kind", "cron_name"))
-        }
-        if last
-        else {}
-    )
+    listed = metrics.schedules[:MAX_SCHEDULES]
+    jobs = _find_last_jobs(listed)
     for schedule in listed:
         name = schedule.name
         cells = {
@@ -190,6 +181,20 @@ def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, di
             _("Last run"): _last_run(schedule, jobs.get(name), metrics.now),
         }
         yield link(name, page_url("cron_change", name) if can_view else ""), cells
+
+
+def _find_last_jobs(schedules: Sequence[Schedule]) -> dict[str | None, Job]:
+    """Return the job of each schedule's last run, unless it has been pruned."""
+    last = Q()
+    for schedule in schedules:
+        if (at := schedule.last_run) is not None:
+            # Earlier releases recorded when they fired the last slot, which is a little after it.
+            is_manual_or_old = Q(cron_slot=None) | Q(cron_slot=schedule.last_slot)
+            last |= Q(cron_name=schedule.name) & (Q(cron_slot=at) | is_manual_or_old & Q(inserted_at__gte=at))
+    if not last:
+        return {}
+    jobs = Job.objects.filter(last).only("state", "kind", "cron_name").order_by("pk")
+    return {job.cron_name: job for job in with_display_state(jobs)}
 
 
 def _next_run(schedule: Schedule, metrics: Metrics) -> str:
@@ -205,7 +210,7 @@ def _next_run(schedule: Schedule, metrics: Metrics) -> str:
 
 
 def _last_run(schedule: Schedule, last: Job | None, now: datetime) -> str:
-    at = schedule.last_slot
+    at = schedule.last_run
     if at is None:
         return _("never")
     job = link(job_badge(last), page_url("job_change", last.pk)) if last else ""

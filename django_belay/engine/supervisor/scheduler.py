@@ -16,7 +16,15 @@ from django_belay.engine.clock import Clock, LeadCheck
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
-from django_belay.parsing.cron import CATCH_UP, ON_TIME, CatchUp, Interval, due_slots, parse_schedule
+from django_belay.parsing.cron import (
+    CATCH_UP,
+    ON_TIME,
+    CatchUp,
+    Interval,
+    due_slots,
+    get_timetable,
+    parse_schedule,
+)
 from django_belay.records.key_conflicts import without_caller
 from django_belay.records.reserved import CRON_SCOPE
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, Storage
@@ -390,7 +398,7 @@ def find_missed_slots(
             since = last if last is not None and _has_slot(entry, last) else None
         if since is None and entry.updated_at is None:
             continue
-        slot = next(parse_schedule(entry.expression, entry.timezone).until(until), None)
+        slot, _ = get_timetable(entry.expression, entry.timezone).around(until)
         if slot is not None and all(at is None or slot > at for at in (since, last, entry.updated_at)):
             missed[entry.name] = slot
     return missed
@@ -402,7 +410,7 @@ def _timing(entry: CronRow) -> JSON:
 
 def _has_slot(entry: CronRow, slot: datetime) -> bool:
     try:
-        return next(parse_schedule(entry.expression, entry.timezone).until(slot), None) == slot
+        return get_timetable(entry.expression, entry.timezone).around(slot)[0] == slot
     except (InvalidCron, OverflowError, ValueError):
         return False
 

@@ -139,11 +139,17 @@ def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _R
         result = change(name)
     except BelayError as error:
         return _Result(name=name, status="skipped", reason=str(error), has_failed=True)
-    return _Result(name=name, status="done", job_id=result.id if isinstance(result, JobHandle) else None)
+    if not isinstance(result, JobHandle):
+        return _Result(name=name, status="done")
+    if result.duplicate:
+        return _Result(
+            name=name, status="skipped", reason=f"job {result.id} already exists", job_id=result.id
+        )
+    return _Result(name=name, status="done", job_id=result.id)
 
 
 def _exists(name: str) -> bool:
-    return any(schedule.name == name for schedule in schedules.list())
+    return name in schedules.find_names()
 
 
 def _fail_if_external(schedule: Schedule) -> None:
@@ -152,7 +158,7 @@ def _fail_if_external(schedule: Schedule) -> None:
 
 
 def _skip_if_settings_only(schedule: Schedule) -> str | None:
-    return _SETTINGS_ONLY if schedule.origin == "settings" and schedule.updated_at is None else None
+    return _SETTINGS_ONLY if schedule.origin == "settings" else None
 
 
 def _add_put_arguments(parser: CommandParser) -> None:
@@ -194,7 +200,7 @@ def _row(schedule: Schedule) -> tuple[object, ...]:
     return (
         schedule.name, schedule.expression, schedule.timezone, schedule.kind, schedule.catch_up,
         "another SDK" if schedule.is_external else schedule.scheduler or schedule.origin.replace("row", "runtime"),
-        schedule.last_slot, _format_next_run(schedule), schedule.problem,
+        schedule.last_run, _format_next_run(schedule), schedule.problem,
     )  # fmt: skip
 
 

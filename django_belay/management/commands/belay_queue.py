@@ -121,9 +121,13 @@ class Command(output.PrintingCommand):
             arguments.warn(self.stderr, queue_names.get_spelling_warning(name))
         if node is not None and (nodes := {row.node for row in storage_for_client().storage.list_nodes()}):
             arguments.warn_unknown(self.stderr, f"No worker was seen on node {node!r}.", node, nodes)
+        where = "" if node is None else f" on node {node}"
+        if queues.has_pause(name, node=node):
+            self._report_unchanged(name, f"already paused{where}")
+            return
         if not options["dry_run"]:
             queues.pause(name, node=node)
-        self._report(options, "paused" if node is None else f"paused on node {node}")
+        self._report(options, f"paused{where}")
 
     def _resume(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
@@ -133,14 +137,29 @@ class Command(output.PrintingCommand):
         if node is not None and before.paused_nodes:
             problem = f"The queue is not paused on node {node!r}."
             arguments.warn_unknown(self.stderr, problem, node, before.paused_nodes)
-        info = before if options["dry_run"] else queues.resume(name, node=node)
-        if info.is_paused and not options["dry_run"]:
-            where = 'in BELAY["QUEUES"]' if node is None else "on all nodes"
-            raise CommandError(f"Queue {info.name!r} is still paused {where}.")
-        if info.paused_nodes and node is None and not options["dry_run"]:
-            nodes = ", ".join(info.paused_nodes)
-            self.stderr.write(f"The queue is still paused on {nodes}. Use --node to resume it there.")
-        self._report(options, "resumed" if node is None else f"resumed on node {node}")
+        is_paused_in_settings, had_pause = (
+            queues.is_paused_in_settings(name),
+            queues.has_pause(name, node=node),
+        )
+        if had_pause and not options["dry_run"]:
+            queues.resume(name, node=node)
+        still = "would still be" if options["dry_run"] else "is still"
+        if is_paused_in_settings or (before.is_paused and node is not None):
+            where = 'in BELAY["QUEUES"]' if is_paused_in_settings else "on all nodes"
+            raise CommandError(f"Queue {name!r} {still} paused {where}.")
+        if before.paused_nodes and node is None:
+            nodes = ", ".join(before.paused_nodes)
+            self.stderr.write(f"The queue {still} paused on {nodes}. Use --node to resume it there.")
+        where = "" if node is None else f" on node {node}"
+        if had_pause:
+            self._report(options, f"resumed{where}")
+        else:
+            self._report_unchanged(
+                name, f"not paused{where or (' on all nodes' if before.paused_nodes else '')}"
+            )
+
+    def _report_unchanged(self, name: str, status: str) -> None:
+        self.write(f"Queue {name!r} is {status}. Nothing was changed.", {"queue": name, "what": status})
 
     def _report(self, options: dict[str, Any], status: str, **extra: Any) -> None:
         name = options["name"]

@@ -218,6 +218,28 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | I
     )
 
 
+class Timetable:
+    """Finds the slots on both sides of a time. It remembers the last pair, which is right until its second slot."""
+
+    def __init__(self, schedule: Schedule | Interval) -> None:
+        self._schedule = schedule
+        self._pair: tuple[datetime | None, datetime | None] = None, None
+
+    def around(self, timestamp: datetime) -> tuple[datetime | None, datetime | None]:
+        """Return the last slot at or before a timestamp, and the first one after it."""
+        previous, following = pair = self._pair
+        if previous is None or following is None or not previous <= timestamp < following:
+            pair = next(self._schedule.until(timestamp), None), next(self._schedule.after(timestamp), None)
+            self._pair = pair
+        return pair
+
+
+@lru_cache(maxsize=16_384)
+def get_timetable(expression: str, timezone: str | None) -> Timetable:
+    """Return the shared timetable of an expression. Each health check needs that of every schedule."""
+    return Timetable(parse_schedule(expression, timezone))
+
+
 def due_slots(
     schedule: Schedule | Interval,
     *,

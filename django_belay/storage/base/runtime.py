@@ -103,8 +103,18 @@ class RuntimeStorage(Protocol):
     def last_cron_slots(self) -> dict[str, datetime]:
         """Return each schedule's most recent slot that was fired or skipped."""
 
+    @read()
+    def list_cron_records(self) -> dict[str, tuple[datetime | None, datetime | None]]:
+        """Return each schedule's last recorded slot and last recorded run. Other SDKs record neither."""
+
+    def record_cron_run(self, name: str, *, now: datetime) -> None:
+        """Record that a schedule's job was enqueued by hand. This does not affect its slots."""
+
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired."""
+        """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired.
+
+        The slot also becomes the schedule's last run, unless another job holds the unique key.
+        """
 
     @write(repeatable=True)
     def heartbeat(self, node: NodeRow) -> None: ...

@@ -91,6 +91,12 @@ class RuntimeMixin(LineMixin):
     def last_cron_slots(self) -> dict[str, datetime]:
         return dict(self.session.run("last_cron_slots"))
 
+    def list_cron_records(self) -> dict[str, tuple[datetime | None, datetime | None]]:
+        return {name: (slot, run) for name, slot, run in self.session.run("list_cron_records")}
+
+    def record_cron_run(self, name: str, *, now: datetime) -> None:
+        self.session.run("record_cron_run", {"name": name, "at": now})
+
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
         # If another job holds the unique key, the slot counts as fired and that job is returned. If an open
         # transaction holds the key or the slot for too long, Contended is raised.
@@ -98,13 +104,16 @@ class RuntimeMixin(LineMixin):
         wait_ms = create_wait_budget(self.session)()
 
         def operation(transaction: Transaction) -> Inserted | None:
-            slot = {"name": job.cron_name, "slot": job.cron_slot, "now": now, **timeout_params(wait_ms)}
+            slot = {"name": job.cron_name, "slot": job.cron_slot, **timeout_params(wait_ms)}
             if not transaction.run("record_cron_slot", slot):
                 return None
             [inserted] = insert_rows(transaction.run, [job], pokes=pokes, now=now)
-            if inserted.duplicate and transaction.run("is_cron_slot", {**slot, "id": inserted.job_id}):
-                return None  # Another SDK already fired this slot.
-            return inserted
+            is_foreign = inserted.duplicate and transaction.run(
+                "is_cron_slot", {**slot, "id": inserted.job_id}
+            )
+            if is_foreign or not inserted.duplicate:
+                transaction.run("record_cron_run", {"name": job.cron_name, "at": job.cron_slot})
+            return None if is_foreign else inserted  # Another SDK may already have fired this slot.
 
         fired = atomically(self.session, operation, retry_lock_timeout=False)
         return fired and self.merge_calls([job], [fired], now=now)[0]

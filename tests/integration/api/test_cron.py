@@ -19,11 +19,12 @@ from django.db import connection, transaction
 from django_belay import Unique, client, schedules
 from django_belay.checks import check_belay
 from django_belay.contract.encryption import decrypt, is_encrypted
-from django_belay.contract.job import Job, Lease
+from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import InvalidCron, InvalidInput, PayloadTooLarge, UnknownKind
+from django_belay.records.retention import RetentionPolicy
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, CronRow
 from django_belay.testing import override_belay
@@ -426,15 +427,33 @@ def test_entry_paused_while_no_worker_ran_does_not_catch_up(clock: SimClock) -> 
         assert schedules.get("echo").last_slot == minute(12, 1)
 
 
-def test_entry_can_be_deleted_only_while_it_is_paused() -> None:
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_entry_cannot_be_deleted(is_paused: bool) -> None:
     with settings_with(CRONS={"echo": ENTRY}):
-        schedules.pause("echo")
-        belay_cron("delete", "echo")
-        assert not schedules.get("echo").paused
-        schedules.pause("echo")
-        schedules.resume("echo")
+        if is_paused:
+            schedules.pause("echo")
+        assert "delete skipped: defined only in the settings" in belay_cron("delete", "echo")
         with pytest.raises(InvalidCron, match=r'is defined in BELAY\["CRONS"\]'):
             schedules.delete("echo")
+        assert schedules.get("echo").paused == is_paused
+
+
+@pytest.mark.parametrize("in_settings", [False, True])
+@pytest.mark.parametrize("in_override", [False, True])
+def test_deleting_an_override_keeps_a_pause(clock: SimClock, in_settings: bool, in_override: bool) -> None:
+    with settings_with(CRONS={"echo": {**ENTRY, "paused": in_settings}}):
+        schedules.put("echo", "@daily", ECHO, {"value": 2}, paused=in_override)
+        scheduler = start_scheduler()
+        belay_cron("delete", "echo")
+        schedule = schedules.get("echo")
+        assert (schedule.origin, schedule.expression, schedule.input) == (
+            "settings",
+            "* * * * *",
+            {"value": 1},
+        )
+        assert len(fire_next(scheduler, clock)) == (0 if in_settings or in_override else 1)
+        schedules.resume("echo")
+        assert [job.input for job in fire_next(scheduler, clock)] == [{"value": 1}]
 
 
 @pytest.mark.parametrize("by", ["this release", "another SDK"])
@@ -473,7 +492,7 @@ def test_stored_copy_of_an_entry_is_reported(monkeypatch: pytest.MonkeyPatch) ->
         assert find_reports() == []
         schedules.put("echo", "* * * * *", ECHO, {"value": 1})
         assert find_reports() == [
-            "Run 'manage.py belay_cron delete echo' and pause it again, or remove the entry.",
+            "Run 'manage.py belay_cron delete echo', or remove the entry.",
         ]
         assert "belay.W042" not in [one.id for one in check_belay()]
         belay_cron("delete", "echo")
@@ -517,6 +536,77 @@ def test_run_now_does_not_affect_regular_runs(clock: SimClock) -> None:
     schedules.resume("echo")
     assert [job.cron_slot for job in fire_next(start_scheduler(), clock)] == [minute(12, 1)]
     assert schedules.get("echo").last_slot == minute(12, 1)
+
+
+@pytest.mark.parametrize(
+    ("events", "last_run"),
+    [
+        ("", None),
+        ("slot", minute(12, 1)),
+        ("slot slot slot", minute(12, 1)),
+        ("slot finish slot", minute(12, 2)),
+        ("slot run", minute(12, 1)),
+        ("other slot", None),
+        ("other run", None),
+        ("run", START),
+        ("run slot", START),
+        ("run finish slot", minute(12, 1)),
+        ("slot finish run", START + timedelta(minutes=1)),
+        ("rollback", None),
+    ],
+)
+def test_last_run_is_the_last_job_even_after_pruning(
+    clock: SimClock, events: str, last_run: datetime | None
+) -> None:
+    schedules.put("echo", "* * * * *", ECHO, {"value": 1}, unique="key")
+    scheduler = start_scheduler()
+
+    def finish() -> None:
+        for job in client.list_jobs(states=["ready"]):
+            job.cancel()
+
+    def roll_back() -> None:
+        with transaction.atomic():
+            schedules.run_now("echo")
+            transaction.set_rollback(True)
+
+    actions = {
+        "slot": lambda: fire_next(scheduler, clock),
+        "run": lambda: schedules.run_now("echo"),
+        "other": lambda: jobs.echo.using(unique="key").enqueue(1),
+        "finish": finish,
+        "rollback": roll_back,
+    }
+    for event in events.split():
+        actions[event]()
+    assert schedules.get("echo").last_run == last_run
+    finish()
+    policy = RetentionPolicy({"cancelled": timedelta(0)})
+    storage_for_client().storage.prune_jobs(policy, now=START + timedelta(days=1))
+    assert client.list_jobs() == []
+    schedule, slots = schedules.get("echo"), events.count("slot")
+    assert (schedule.last_run, schedule.last_slot) == (last_run, minute(12, slots) if slots else None)
+    assert last_run is None or f"{last_run:%H:%M:%S}" in belay_cron("list")
+
+
+def test_slot_of_another_sdk_is_the_last_run(clock: SimClock) -> None:
+    schedules.put("echo", "* * * * *", ECHO, {"value": 1})
+    scheduler = start_scheduler()
+    job = NewJob(kind=ECHO, input={"value": 1}, cron_name="echo", cron_slot=minute(12, 1))
+    storage_for_client().storage.insert_jobs([job], now=START)
+    assert schedules.get("echo").last_run == minute(12, 1)
+    assert fire_next(scheduler, clock) == []
+    assert schedules.get("echo").last_run == minute(12, 1)
+
+
+@pytest.mark.release
+@pytest.mark.django_db(transaction=True)
+def test_run_now_is_recorded_after_the_commit() -> None:
+    schedules.put("echo", "* * * * *", ECHO, {"value": 1})
+    with transaction.atomic():
+        schedules.run_now("echo")
+        assert schedules.get("echo").last_run is None
+    assert schedules.get("echo").last_run == START
 
 
 def test_next_runs() -> None:
@@ -570,7 +660,7 @@ def test_command_put_and_list() -> None:
         "timezone": "Europe/Berlin", "catch_up": "all", "paused": False, "origin": "row",
         "updated_at": "2030-01-01T12:00:20Z", "last_slot": None, "next_run": "2030-01-02T07:00:00Z",
         "problem": None, "is_registered": True, "is_external": False, "scheduler": None, "has_expression": True,
-        "schema": None,
+        "schema": None, "last_run": None,
     }  # fmt: skip
     heading, line = belay_cron("list").splitlines()
     assert heading.split()[:2] == ["name", "expression"]
@@ -615,6 +705,12 @@ def test_command_reports_changed_and_skipped_schedules(clock: SimClock) -> None:
     assert client.get_row(schedule["job_id"]).cron_name == "off"
     assert "1 done" in belay_cron("delete", "off")
     assert [row.name for row in rows()] == ["echo"]
+
+
+def test_command_skips_a_run_whose_key_is_held() -> None:
+    schedules.put("echo", "@daily", ECHO, {"value": 1}, unique="key")
+    job_id = schedules.run_now("echo").id
+    assert f"run skipped: job {job_id} already exists\n0 done, 1 skipped" in belay_cron("run", "echo")
 
 
 @pytest.mark.parametrize("action", ["pause", "resume", "delete", "run"])
@@ -691,7 +787,7 @@ def test_deleting_an_override_fires_only_later_slots(clock: SimClock, restart: b
     with settings_with(CRONS={"tick": entry}):
         scheduler = start_scheduler()
         fire_next(scheduler, clock)
-        schedules.pause("tick")
+        schedules.put("tick", "@yearly", ECHO, {"value": 1})
         clock.advance(120)
         schedules.delete("tick")
         if restart:

@@ -111,6 +111,26 @@ def test_resume_does_not_override_pause_in_settings() -> None:
     assert queues.resume("mail").is_paused
     with pytest.raises(CommandError, match=r'still paused in BELAY\["QUEUES"\]'):
         command("resume", "mail")
+    with pytest.raises(CommandError, match=r'would still be paused in BELAY\["QUEUES"\]'):
+        command("resume", "mail", "--dry-run")
+
+
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]])
+@pytest.mark.parametrize(
+    ("before", "args", "status"),
+    [
+        ("resume mail", "resume mail", "not paused"),
+        ("pause mail", "pause mail", "already paused"),
+        ("pause mail --node mars", "pause mail --node mars", "already paused on node mars"),
+        ("pause mail --node mars", "resume mail", "not paused on all nodes"),
+        ("pause mail --node mars", "resume mail --node venus", "not paused on node venus"),
+    ],
+)
+def test_command_says_when_it_changes_nothing(before: str, args: str, status: str, flags: list[str]) -> None:
+    command(*before.split())
+    info = queues.get("mail")
+    assert command(*args.split(), *flags) == f"Queue 'mail' is {status}. Nothing was changed.\n"
+    assert queues.get("mail") == info
 
 
 def test_delete_removes_pause() -> None:

@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from django_belay.parsing.cron import MAX_CAUGHT_UP, CatchUp, Schedule, due_slots, parse_schedule
+from django_belay.parsing.cron import MAX_CAUGHT_UP, CatchUp, Schedule, Timetable, due_slots, parse_schedule
 
 NOW = datetime(2030, 1, 10, 12, 0, 20, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -96,3 +96,13 @@ def test_iteration_is_bounded_after_long_downtime(catch_up: CatchUp, limit: int)
         catch_up=catch_up,
     )  # fmt: skip
     assert schedule.yielded <= limit
+
+
+@pytest.mark.parametrize("expression", ["30 2 * * *", "*/45 * * * *", "0 0 1 * *", "@every 90m"])
+def test_timetable_agrees_with_its_schedule_in_both_directions(expression: str) -> None:
+    schedule = parse_schedule(expression, "Europe/Berlin")
+    timetable = Timetable(schedule)
+    for change in (datetime(2030, 3, 31, 1, tzinfo=UTC), datetime(2030, 10, 27, 1, tzinfo=UTC)):
+        for step in (*range(-8, 9), *range(8, -9, -1)):
+            at = change + step * 15 * MINUTE
+            assert timetable.around(at) == (next(schedule.until(at)), next(schedule.after(at)))

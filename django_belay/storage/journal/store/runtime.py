@@ -14,6 +14,8 @@ from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
 
 _CRON_COLUMNS = ("expression", "kind", "input", "opts", "paused", "timezone", "catch_up")
+#: A row of the ``slots`` table. ``fired_at`` is the schedule's last run, and 0 means that there is none.
+_NO_SLOTS = {"slot": 0, "fired_at": 0}
 
 
 class RuntimeOperations(Operations):
@@ -105,10 +107,21 @@ class RuntimeOperations(Operations):
     @locked
     def last_cron_slots(self, txn: Transaction) -> dict[str, datetime]:
         """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
-        newest = {name: row["slot"] for name, row in txn.table("slots")}
+        newest = {name: row["slot"] for name, row in txn.table("slots") if row["slot"]}
         for name, slot in txn.indexes.list_slots():
             newest[name] = max(slot, newest.get(name, slot))
         return {name: to_datetime(slot) for name, slot in newest.items()}
+
+    @locked
+    def list_cron_records(self, txn: Transaction) -> dict[str, tuple[datetime | None, datetime | None]]:
+        return {
+            name: (to_datetime(row["slot"] or None), to_datetime(row["fired_at"] or None))
+            for name, row in txn.table("slots")
+        }
+
+    @atomic("record_cron_run")
+    def record_cron_run(self, txn: Transaction, name: str, *, now: datetime) -> None:
+        txn.put("slots", name, {**(txn.table_row("slots", name) or _NO_SLOTS), "fired_at": floor_ms(now)})
 
     @atomic("fire_cron")
     def fire_cron(self, txn: Transaction, job: NewJob, *, now: datetime) -> Inserted | None:
@@ -119,15 +132,15 @@ class RuntimeOperations(Operations):
         assert job.cron_name is not None
         assert job.cron_slot is not None
         slot = floor_ms(job.cron_slot)
-        before = txn.table_row("slots", job.cron_name)
-        if before is not None and before["slot"] >= slot:
+        before = txn.table_row("slots", job.cron_name) or _NO_SLOTS
+        if before["slot"] >= slot:
             return None
-        txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.now_ms})
         [inserted] = Inserter(txn).insert([job])
+        is_repeat = inserted.duplicate and txn.indexes.find_slot(job.cron_name, slot) == inserted.job_id
+        last_run = slot if is_repeat or not inserted.duplicate else before["fired_at"]
+        txn.put("slots", job.cron_name, {"slot": slot, "fired_at": last_run})
         self.capacity.check_inserts(txn)
-        if inserted.duplicate and txn.indexes.find_slot(job.cron_name, slot) == inserted.job_id:
-            return None
-        return inserted
+        return None if is_repeat else inserted
 
     def heartbeat(self, node: NodeRow) -> None:
         self._nodes[node.incarnation] = node

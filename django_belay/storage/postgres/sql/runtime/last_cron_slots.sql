@@ -14,4 +14,4 @@ slot AS (
                         ORDER BY j.cron_slot DESC LIMIT 1)
     FROM entry AS e WHERE e.cron_name IS NOT NULL
 )
-SELECT s.name, max(s.slot) FROM slot AS s WHERE s.slot IS NOT NULL GROUP BY s.name
+SELECT s.name, max(s.slot) FROM slot AS s WHERE s.slot > 'epoch' GROUP BY s.name
