@@ -218,7 +218,7 @@ def retry(
     confirm: bool = False,
     join: bool = False,
 ) -> Controlled | Deferred[Controlled]:
-    """Retry a failed or cancelled job, allowing it at least one more attempt.
+    """Retry a failed or cancelled job, allowing it at least one more attempt, or make a retrying job due.
 
     If its exception handler has failed or frozen the job, the failed call runs again and the handler's calls are passed
     over. Check first that they undid nothing. The job is left unchanged if the handler started a child job, if it called
@@ -247,8 +247,8 @@ def reschedule(
     """Change when a ready job runs, or when an awaiting job times out.
 
     ``at`` is an aware ``datetime`` or a duration from now. A time in the past means immediately.
-    A step's backoff ends at that time. A sleep cannot be shortened: the job is left unchanged, and the result has
-    a ``reason``. A job that resumes early from a wait for child jobs waits again.
+    A step's backoff ends at that time. A sleep or a wait for child jobs cannot be shortened: the job is left
+    unchanged, and the result has a ``reason``.
     """
     return control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), job_id, join=join)
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from itertools import dropwhile, takewhile
-from typing import TYPE_CHECKING
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Reschedule, Retry, Unfreeze
 from django_belay.contract.error_entry import is_dismissed
@@ -22,6 +22,8 @@ from .values import Risk
 
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage
+
+_CLEANUP_STARTS: Final = (STARTED, COMPENSATING)
 
 
 def find_risks(
@@ -65,17 +67,22 @@ def _find_cleanups(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int,
     jobs = [job for job in jobs if not _is_settled(job)]
     ancestry = Ancestry(storage, jobs)
     aborted = [row.id for row in ancestry.rows.values() if row.state in Retry.states or row.cancel_requested]
-    spawned = {
-        child_id: pk
+    # A cleanup job's children have the original as their parent, whose history doesn't list them.
+    earlier_children = {
+        pk: set(list_spawned(takewhile(lambda step: step.name not in _CLEANUP_STARTS, steps)))
         for pk, steps in read_outlines(storage, aborted)
-        for child_id in list_spawned(dropwhile(lambda step: step.name not in (STARTED, COMPENSATING), steps))
+        if any(step.name in _CLEANUP_STARTS for step in steps)
     }
+
+    def find_owner(row: Job) -> int | None:
+        if cancellation := Cancellation.handled_by(row.kind, row.unique_key):
+            return cancellation.job_id
+        earlier = earlier_children.get(row.parent_id or 0)
+        return None if earlier is None or get_first_id(row) in earlier else row.parent_id
+
     for job in jobs:
-        for row in (job, *ancestry.list_rows(job)):
-            cancellation = Cancellation.handled_by(row.kind, row.unique_key)
-            if owner_id := cancellation.job_id if cancellation else spawned.get(get_first_id(row)):
-                yield job.id, Risk("owed_undo", owner_id)
-                break
+        if owner_id := next(filter(None, map(find_owner, (job, *ancestry.list_rows(job)))), None):
+            yield job.id, Risk("owed_undo", owner_id)
 
 
 def _find_cleanups_below(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:

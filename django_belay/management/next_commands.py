@@ -96,7 +96,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
             )
             yield "Resume only this job.", f"belay_jobs unfreeze {job.pk}"
         case "retry" | "rerun" | "retry_budget" | "retry_compensated":
-            yield from _list_retry(suggestion)
+            yield from _list_retry(suggestion, facts)
         case _:
             purpose, arguments = _COMMANDS[name]
             yield purpose, arguments.format(id=job.pk)
@@ -112,10 +112,12 @@ def _format_new_budget(job: Job) -> str:
     return " ".join(flags)
 
 
-def _list_retry(suggestion: Suggestion) -> Iterator[tuple[str, str]]:
+def _list_retry(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[str, str]]:
     job = suggestion.job
     doomed = find_doomed_dependents(job.workflow_id, [job.pk]) if job.workflow_id else []
     dependents = " ".join(str(row.id) for row in doomed)
+    # In one command, the dependents would get its options, and a group would skip it if it has a risk.
+    is_alone = suggestion.name != "retry" or is_over_budget(job) or find_skip(facts) is not None
     purpose, words = "Run it again.", [f"belay_jobs retry {job.pk}"]
     if suggestion.name == "retry_compensated":
         words.append("--after-compensations")
@@ -127,11 +129,11 @@ def _list_retry(suggestion: Suggestion) -> Iterator[tuple[str, str]]:
     if is_over_budget(job):
         purpose = f"Retry job {job.pk} with a higher budget."
         words.append(_format_new_budget(job))
-    elif dependents:
+    elif dependents and not is_alone:
         purpose += " Also retry the workflow jobs that were cancelled because of it."
         words.insert(1, dependents)
     yield f"{purpose} Finished steps are not repeated.", " ".join(words)
-    if dependents and is_over_budget(job):  # In one command, they would get its budget.
+    if dependents and is_alone:
         yield (
             "Then retry the workflow jobs that were cancelled because of it.",
             f"belay_jobs retry {dependents}",

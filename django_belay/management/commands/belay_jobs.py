@@ -3,7 +3,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, replace
 from itertools import chain, islice, product
 from typing import Any, NamedTuple
@@ -238,41 +238,39 @@ class Command(PrintingCommand):
         is_group = len(given) != 1 or STDIN in options["ids"]
         request = Request(action, is_group, children=options.get("children", False))
         ids = _find_ids(action, filters, limit) if any(filters) else given[:limit]
-        if options["dry_run"]:
-            items = plan(request, ids)
+        if is_group:
+            items = (plan if options["dry_run"] else execute)(request, ids)
         else:
-            items = execute(request if is_group else self._accept_risk(request, given, options), ids)
+            items = self._change_one(request, given, options)
         results = chain(
             (_Result(item, options["dry_run"]) for item in items),
             (_Result(_skip_over_limit(job_id), False) for job_id in (given[limit:] if limit else ())),
         )
         written = [result.item for result in self.write_results("jobs", results, name)]
-        if options["dry_run"]:
-            self._summarize_plan(written)
+        effects = _describe_effects(sum(one.undos for one in written), sum(one.children for one in written))
+        if effects and self.format == "text":
+            self.stdout.write(f"In total, this {effects}.")
         self._advise(name, written)
         if missing := [item.job_id for item in written if item.state is None]:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
 
-    def _accept_risk(self, request: Request, ids: Sequence[int], options: Mapping[str, Any]) -> Request:
-        """Tell the person the consequence for the one job, and ask at a terminal whether to go on."""
+    def _change_one(self, request: Request, ids: Sequence[int], options: Mapping[str, Any]) -> Iterator[Item]:
+        """Tell the person the consequence, and ask at a terminal whether to go on."""
         items = list(plan(request, ids))
-        self._warn_about_risks(items)
-        accepted = [item.risk.code for item in items if item.done and item.risk]
+        accepted = self._warn_about_risks(items)
+        if options["dry_run"] or not any(item.done for item in items):
+            return iter(items)
         if accepted and not options["no_input"] and sys.stdin.isatty():
             _confirm("Type 'yes' to continue: ")
-        return replace(request, accepted=accepted)
+        return execute(replace(request, accepted=accepted), ids)
 
-    def _warn_about_risks(self, items: Iterable[Item]) -> None:
+    def _warn_about_risks(self, items: Sequence[Item]) -> list[str]:
+        """Describe the chosen job's risk if the plan changes anything, and return its code."""
+        risks = {item.job_id: item.risk for item in items if item.is_selected and item.risk}
         with translation.override("en"):
-            for item in items:
-                if item.done and item.risk:
-                    arguments.warn(self.stderr, f"Job {item.job_id}: {describe_risk(item.risk, Style())}")
-
-    def _summarize_plan(self, items: Sequence[Item]) -> None:
-        self._warn_about_risks(items)
-        effects = _describe_effects(sum(item.undos for item in items), sum(item.children for item in items))
-        if effects and self.format == "text":
-            self.stdout.write(f"In total, this {effects}.")
+            for job_id, risk in risks.items() if any(item.done for item in items) else ():
+                arguments.warn(self.stderr, f"Job {job_id}: {describe_risk(risk, Style())}")
+        return [risk.code for risk in risks.values()]
 
     def _advise(self, name: str, items: Sequence[Item]) -> None:
         """Say how to change the jobs that were skipped or left out."""
