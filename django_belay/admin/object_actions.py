@@ -126,10 +126,10 @@ def apply_change(
         model_admin.message_user(request, str(error), messages.ERROR)
         return False
     if result.describe is None:
-        model_admin.message_user(request, result.message, messages.WARNING)
+        model_admin.message_user(request, str(result.message), messages.WARNING)
         return True
     log_changes(request, [model_admin.get_logged_object(name)], result.describe)
     with suppress(BelayError):  # The change succeeded even if the index is behind.
         wait_for_index()
-    model_admin.message_user(request, result.message)
+    model_admin.message_user(request, str(result.message))
     return True
