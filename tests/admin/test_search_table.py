@@ -130,6 +130,7 @@ TABLE = {
     "app/name=web": "meta",
     f"OSError: {TIMEOUT}": "timeout",
     LONG: "long",
+    "Σa\\’" * 500: "",
     "customer=Ada": "ada",
     "customer=": "",
     "for customer=Adam": "adam",
