@@ -13,12 +13,19 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.records.messages import CONTINUED
 from tests.admin.themes import use_theme
 from tests.app import jobs
 from tests.browser.conftest import AdminTab, each_display
 from tests.integration.manual_worker import ack, claim, park, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
+
+#: Whether all of an element's text is within the element that clips it.
+IS_WHOLE = """element => {
+    const text = element.getBoundingClientRect(), clip = element.closest(".belay-clip").getBoundingClientRect();
+    return text.right <= clip.right + 1 && text.bottom <= clip.bottom + 1;
+}"""
 
 
 @pytest.fixture
@@ -123,3 +130,46 @@ def test_long_translated_times_do_not_overflow(tab: AdminTab, mixed_jobs: None, 
     settings.LANGUAGE_CODE = "de"
     results = tab.open("/admin/belay/job/").locator("#changelist .results")
     assert results.evaluate("table => table.scrollWidth <= table.clientWidth")
+
+
+@pytest.mark.parametrize("theme", ["django", "unfold"])
+def test_errors_and_the_last_column_are_visible_at_1280_pixels(tab: AdminTab, theme: str) -> None:
+    error = "ConnectionRefusedError: [Errno 111] mail.example.org refused the connection on port 587"
+    now, arguments = timezone.now(), {"order_id": 4711, "address": "jane.doe@example.org"}
+    kind, queue = "shop.notifications.tasks.send_order_confirmation", "notifications"
+    storage().insert_jobs([NewJob(kind=kind, queue=queue, input=arguments)] * 4, now=now - timedelta(hours=5))
+    failed, retried, continued = claim(queue, take=3, now=now - timedelta(seconds=3723))
+    ack(failed, Failed(error={"error": error}))
+    ack(retried, Retried(ready_at=now + timedelta(minutes=4), error={"error": error}))
+    ack(continued, Succeeded(CONTINUED))
+    wait_for_index()
+    with use_theme(theme):
+        page = tab.open("/admin/belay/job/")
+        assert page.locator(".results").evaluate("table => table.scrollWidth <= table.clientWidth")
+        cells = page.locator("#result_list .belay-error").all()
+        assert [cell.evaluate(IS_WHOLE) for cell in cells] == [True, True]
+
+
+def test_pasted_search_and_filters(tab: AdminTab, many_jobs: None) -> None:
+    [inserted] = storage().insert_jobs(
+        [NewJob(kind="shop.sell", queue="mail", input={"größe": "XL", "name": "Jane Müller"}, parent_id=1)],
+        now=timezone.now(),
+    )
+    wait_for_index()
+    page = tab.open("/admin/belay/job/?queue=mail")
+    shown = page.locator(".belay-arguments").first.inner_text()
+    for text in (shown, "MÜLLER", "name = “Jane Müller”"):
+        page.locator("#searchbar").fill(text)
+        with page.expect_navigation():
+            page.keyboard.press("Enter")
+        assert page.locator("#result_list .field-number").all_inner_texts() == [str(inserted.job_id)]
+    page.get_by_text("By parent").click()
+    page.get_by_label("Parent job ID").fill(" #1")
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    assert page.locator("#result_list .field-number").all_inner_texts() == [str(inserted.job_id)]
+    page.get_by_text("By enqueue time").click()
+    page.locator("[name=inserted_at__range__lte_1][type=time]").fill("20:06")
+    page.get_by_role("button", name="Filter").first.click()
+    page.get_by_text("Enter a date as well as a time.").wait_for()
+    assert "queue=mail" in page.url

@@ -329,7 +329,6 @@ def _form_context(changelist: Any, rows: list[list[Field]], spec: Any) -> dict[s
     is_used = any(field.value for row in rows for field in row)
     return {
         "rows": rows,
-        "error": spec.error,
         "hidden_params": others,
         "clear_url": changelist.get_query_string(remove=own_params) if is_used else "",
     }
