@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy, gettext_noop
 
 from django_belay import approvals, conf
 from django_belay._api import control
+from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import MAX_TEXT
 from django_belay.db import storage_for_client
 from django_belay.exceptions import (
@@ -26,8 +27,12 @@ from django_belay.exceptions import (
     Unavailable,
 )
 from django_belay.explanation.requests import quote_prompt
+from django_belay.explanation.values import decode
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.records.approval_record import open_requests
+from django_belay.records.reserved import ANSWER
+from django_belay.records.step_history import unwrap
 from django_belay.storage.base import JobFilter
 
 from .approval_query import can_answer, find_waiting
@@ -71,7 +76,9 @@ def page_view(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
     if job_id := parse_digits(request.GET.get("job", "")):
         return _render(model_admin, request, ScanResult([job_id]))
     after = parse_digits(request.GET.get("after", "")) or 0
-    return _render(model_admin, request, find_waiting(after=after, limit=JOBS_PER_PAGE))
+    jobs = find_waiting(after=after, limit=JOBS_PER_PAGE)
+    answered = parse_digits(request.GET.get("answered", ""))
+    return _render(model_admin, request, jobs, also=[answered] if answered else [])
 
 
 def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
@@ -93,8 +100,9 @@ def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
             approvals.reject(data["job"], **options)
     except InvalidAnswer:
         return _render(model_admin, request, job_only, answer)
-    except (ApprovalNotPending, JobNotFound) as error:
-        model_admin.message_user(request, sanitize(str(error)), messages.ERROR)
+    except (ApprovalNotPending, JobNotFound):
+        reason = _explain_late_answer(data["job"], data["request"])
+        model_admin.message_user(request, f"{_('Your answer was not saved.')} {reason}", messages.ERROR)
     except BelayError as error:
         answer.add_error(None, str(error))
         return _render(model_admin, request, job_only, answer)
@@ -106,24 +114,62 @@ def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
         model_admin.message_user(request, sanitize(_(text) % {**data, "request": name}), messages.SUCCESS)
         with suppress(BelayError):  # The answer is stored even if the index is behind.
             wait_for_index()
-    job_id = parse_digits(request.GET.get("job", ""))
-    return HttpResponseRedirect(page_url("job_change", job_id) if job_id else request.get_full_path())
+    return HttpResponseRedirect(_get_next_url(request, data["job"]))
+
+
+def _get_next_url(request: HttpRequest, answered_id: int) -> str:
+    """Keep a job's other requests in view. The inbox omits a job from its wake-up until it waits again."""
+    has_others = False
+    with suppress(BelayError):
+        has_others = bool(approvals.pending(answered_id))
+    if job_id := parse_digits(request.GET.get("job", "")):
+        return page_url("approval_changelist", job=job_id) if has_others else page_url("job_change", job_id)
+    after = parse_digits(request.GET.get("after", ""))
+    return page_url("approval_changelist", after=after, answered=answered_id if has_others else None)
+
+
+def _explain_late_answer(job_id: int, request_id: str) -> str:
+    """Say what has become of a request since the page showed it."""
+    try:
+        job, steps = control.get_row(job_id), {step.name: step for step in control.get_steps(job_id)}
+    except JobNotFound:
+        return _("The job no longer exists.")
+    if any(one.id == request_id for one in approvals.pending(job_id)):
+        return _("The request has changed since this page was loaded. Review it again.")
+    record = steps.get(ANSWER + request_id)
+    match record and unwrap(decode(record.value)):
+        case {"timed_out": False, "approved": True, "by": str(name)}:
+            return _("%(name)s has already approved this request.") % {"name": sanitize(name)}
+        case {"timed_out": False, "approved": False, "by": str(name)}:
+            return _("%(name)s has already rejected this request.") % {"name": sanitize(name)}
+        case {"timed_out": True}:
+            return _("The request has timed out.")
+    if is_terminal(job.state):
+        return _("The job has already finished.")
+    if request_id in open_requests(list(steps.values())):
+        return _("The request has timed out.")
+    return _("The job no longer waits for this request.")
 
 
 def _render(
-    model_admin: ApprovalAdmin, request: HttpRequest, jobs: ScanResult, answer: AnswerForm | None = None
+    model_admin: ApprovalAdmin,
+    request: HttpRequest,
+    jobs: ScanResult,
+    answer: AnswerForm | None = None,
+    *,
+    also: Sequence[int] = (),
 ) -> HttpResponse:
-    """Display the requests of ``jobs``. ``answer`` is a submission to show again with its errors."""
+    """Display the requests of ``jobs`` and ``also``. ``answer`` is a submission to show again with its errors."""
     after = jobs.ids[-1] if jobs.has_more else jobs.end
     return model_admin.render_page(
         request,
         "approvals",
         _("Approvals"),
-        approvals=list(_build_cards(request, jobs.ids, answer)),
+        approvals=list(_build_cards(request, sorted({*jobs.ids, *also}), answer)),
         with_payloads=has_perm(request, "view_job_payload"),
         can_answer=can_answer(request),
         next_url=page_url("approval_changelist", after=after) if after else "",
-        first_url=page_url("approval_changelist") if request.GET or answer else "",
+        first_url=page_url("approval_changelist") if request.GET.keys() - {"answered"} or answer else "",
     )
 
 
@@ -131,9 +177,7 @@ def _find_shown_request(data: dict[str, Any]) -> approvals.PendingApproval | Non
     """Return the request if it is pending. Raise ``ApprovalNotPending`` if it is not the one that the page showed."""
     approval = next((one for one in approvals.pending(data["job"]) if one.id == data["request"]), None)
     if approval and data["requested_at"] not in ("", str(approval.requested_at)):
-        raise ApprovalNotPending(
-            f"Request {approval.id!r} of job {approval.job_id} has changed since this page was loaded."
-        )
+        raise ApprovalNotPending(f"Request {approval.id!r} of job {approval.job_id} has changed.")
     return approval
 
 

@@ -60,12 +60,12 @@ _TEXT_TYPES: Final[dict[Any, tuple[Callable[[str], JSON], Any]]] = {
 class ArgumentField(ParsedField):
     """A field whose cleaned value is an argument as JSON, or ``OMITTED``. It starts with the default value."""
 
-    def __init__(self, parameter: Parameter, codec: TypeCodec) -> None:
+    def __init__(self, parameter: Parameter, codec: TypeCodec, *, is_sensitive: bool = False) -> None:
         annotation, is_nullable = _unwrap(parameter.annotation)
         self.codec, self.blank = codec, OMITTED
         widget: forms.Widget = forms.TextInput(attrs={"class": "vTextField"})
         parse: Callable[[str], JSON] = parsing.parse_json
-        hint, is_secret = "", is_secret_name(parameter.name)
+        hint, is_secret = "", is_sensitive or is_secret_name(parameter.name)
         if choices := _list_choices(annotation):
             widget, is_secret = forms.Select(choices=[("", "—"), *choices]), False
         elif isinstance(annotation, type) and annotation in _TEXT_TYPES:

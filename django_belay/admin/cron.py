@@ -21,6 +21,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, schedules
 from django_belay._api import queue_names
+from django_belay._api.privacy import has_sensitive_argument
 from django_belay._api.timezones import is_project_in_utc, require_zone
 from django_belay.conf import tenants
 from django_belay.contract.encryption import is_encrypted
@@ -211,7 +212,7 @@ class CronForm(forms.Form):
 
     def _value(self, name: str) -> Any:
         value = self.cleaned_data[name]
-        return self.hidden_values[name] if value is None and name in self.hidden_values else value
+        return self.hidden_values[name] if value in (None, "") and name in self.hidden_values else value
 
 
 def _kind_choices() -> Iterator[tuple[str, str]]:
@@ -253,10 +254,12 @@ def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, 
 def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each field that must be hidden from this user."""
     with_payloads = has_perm(request, "view_job_payload")
-    if not with_payloads or is_encrypted(schedule.input):
+    hides_arguments = not with_payloads or has_sensitive_argument(schedule.kind)
+    if hides_arguments or is_encrypted(schedule.input):
         yield "input", schedule.input
-    if not with_payloads and isinstance(schedule.options, Mapping) and "meta" in schedule.options:
-        yield "meta", schedule.options["meta"]
+    options = schedule.options if isinstance(schedule.options, Mapping) else {}
+    hidden = {"meta": not with_payloads, "partition_key": hides_arguments, "unique": hides_arguments}
+    yield from ((name, value) for name, value in options.items() if hidden.get(name))
 
 
 def _run_now(name: str, data: dict[str, Any]) -> Result:

@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import client, conf
 from django_belay._api import queue_names
+from django_belay._api.privacy import is_sensitive_argument
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -49,7 +50,9 @@ class ArgumentsForm(forms.Form):
         super().__init__(data)
         compiled = definition.codec.compile()
         for parameter in definition.codec.resolve_parameters():
-            self.fields[parameter.name] = ArgumentField(parameter, compiled.by_name[parameter.name])
+            name = parameter.name
+            is_sensitive = is_sensitive_argument(definition, name)
+            self.fields[name] = ArgumentField(parameter, compiled.by_name[name], is_sensitive=is_sensitive)
         if compiled.extra is not None:
             self.fields["**"] = JSONTextField(label=_("Other arguments"), required=False)
 

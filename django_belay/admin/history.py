@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -11,14 +11,24 @@ from django.contrib.admin.models import LogEntry
 from django.db.models import Max, QuerySet
 from django.http import HttpRequest
 from django.utils import timezone, translation
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_noop
 
-from django_belay._api import admin_log
+from django_belay._api import admin_log, legacy
 from django_belay._api.timezones import to_project_time, to_utc
 
 from .job_query import MAX_SKEW
 
 #: Number of evenly spaced log entries sampled to find a starting ID.
 PROBES: Final = 100
+
+_CANCELLED: Final = (
+    gettext_noop("Cancelled."),
+    gettext_noop("Cancelled with descendants."),
+    gettext_noop("Cancellation requested."),
+    "Cancelled through MCP.",
+    "Cancellation requested through MCP.",
+)
 
 
 def entries_since(entries: QuerySet[LogEntry], timestamp: datetime) -> QuerySet[LogEntry]:
@@ -32,6 +42,28 @@ def entries_since(entries: QuerySet[LogEntry], timestamp: datetime) -> QuerySet[
     before = to_project_time(to_utc(timestamp) - MAX_SKEW)
     earlier = probes.filter(action_time__lt=before).aggregate(pk=Max("pk"))["pk"] or 0
     return entries.filter(pk__gt=earlier)
+
+
+def translate_messages(templates: Iterable[str]) -> set[str]:
+    """Return the forms in which messages may have been logged: in English and in the site's language."""
+    with translation.override(settings.LANGUAGE_CODE):
+        return {text for template in templates for text in (template, _(template))}
+
+
+def prepare_entries(job: Any, entries: Iterable[LogEntry], *, with_payloads: bool) -> None:
+    """Change a job's entries for display. Hide old cancel reasons, and don't call a job cancelled that wasn't."""
+    is_pending = job.cancel_requested and job.state != "cancelled"
+    cancellations = translate_messages(_CANCELLED) if is_pending else set()
+    for entry in entries:
+        message = legacy.remove_reason(entry.change_message)
+        # An entry from before the job last became due is about an earlier run.
+        if message in cancellations and entry.action_time >= (job.ready_at or job.inserted_at):
+            is_late = job.state == "succeeded"
+            entry.change_message = (
+                _("Cancellation requested, but too late.") if is_late else _("Cancellation requested.")
+            )
+        elif not with_payloads:
+            entry.change_message = message
 
 
 def log_changes(

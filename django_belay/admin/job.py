@@ -22,7 +22,7 @@ from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from django_belay._api import legacy
+from django_belay._api import privacy
 from django_belay.admin.actions.menu import MENU
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.boundary import pages
@@ -94,10 +94,10 @@ class JobAdmin(BelayModelAdmin):
         """
         if "\0" in value or _UNSAFE_LOOKUPS.search(lookup):
             return False
-        column, _within, rest = lookup.partition("__")
-        is_payload = column in ("input", "meta", "result") or (
-            column == "errors" and rest not in ("", "exact")
-        )
+        column = lookup.partition("__")[0]
+        is_payload = column in ("input", "meta", "result", "errors", *privacy.KEYS)
+        if lookup == "errors" or (lookup == "await_scope" and privacy.is_public_scope(value)):
+            is_payload = False  # The list's own filter, and the overview's link to a group of frozen jobs.
         if is_payload and not has_perm(request, "view_job_payload"):
             return False
         return super().lookup_allowed(lookup, value, request)
@@ -116,7 +116,7 @@ class JobAdmin(BelayModelAdmin):
             self.message_user(request, warning, messages.WARNING, fail_silently=True)
         if request.method == "GET" and request.GET.get("q") and not has_perm(request, "view_job_payload"):
             note = gettext(
-                "Inputs and errors were not searched, because you don’t have permission to view them."
+                "Inputs, keys and errors were not searched, because you don’t have permission to view them."
             )
             self.message_user(request, note, messages.INFO, fail_silently=True)
         title = capfirst(self.opts.verbose_name_plural)
@@ -186,11 +186,12 @@ class JobAdmin(BelayModelAdmin):
         return pages.detail.change_view(self, request, object_id, form_url, extra_context)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Hide the cancel reasons that earlier versions logged, unless the user may view payloads."""
         response = super().history_view(request, object_id, extra_context)
-        if isinstance(response, TemplateResponse) and not has_perm(request, "view_job_payload"):
-            for entry in (response.context_data or {})["action_list"]:
-                entry.change_message = legacy.remove_reason(entry.change_message)
+        if isinstance(response, TemplateResponse) and (context := response.context_data):
+            with_payloads = has_perm(request, "view_job_payload")
+            pages.history.prepare_entries(
+                context["object"], context["action_list"], with_payloads=with_payloads
+            )
         return response
 
     def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:

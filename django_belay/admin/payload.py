@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay._api.privacy import mask_input
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.envelope import Opaque
 from django_belay.records.erasure import ERASED
@@ -123,6 +124,7 @@ def get_arguments(kind: str, input: Any) -> dict[str, str] | None:
 
 def format_arguments(kind: str, input: Any) -> str:
     """Return a job's arguments in one short line, such as ``order_id=7, to="Jane"``. It is not escaped."""
+    input = mask_input(kind, input)
     payload = build_payload(input)
     if not isinstance(input, dict) or not payload.line:  # Encrypted, erased or undecodable.
         return payload.line or payload.note

@@ -42,7 +42,7 @@ def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
     """
     require_monitoring_access(request, token)
     metrics, problems = examine()
-    body: dict[str, object] = {"problems": [problem.text for problem in problems]}
+    body: dict[str, object] = {"problems": [problem.get_text(with_payloads=False) for problem in problems]}
     if metrics is not None:
         body["due"] = sum(queue.stats.ready for queue in metrics.queues)
         body["workers"] = Counter(worker.status for worker in metrics.workers)

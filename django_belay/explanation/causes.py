@@ -12,13 +12,13 @@ from django_belay.failures import ERROR_CODES, read_failed_ids
 from django_belay.models import Step
 from django_belay.records import cleanup
 from django_belay.records.erasure import ERASED
-from django_belay.records.fork import cut_history, failed_steps
+from django_belay.records.fork import cut_history, failed_steps, list_points
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import AWAIT, CHILD, CHILD_FAILURES, FAILED, SLEEP, SPAWN, UNDO
 from django_belay.records.step_history import read_header, unwrap
 
 from .advice import Suggestion
-from .errors import get_last_error, has_error, needs_code_change
+from .errors import get_last_error, has_error, has_timed_out, needs_code_change
 from .facts import JobFacts, is_over_budget
 from .values import decode
 
@@ -59,7 +59,7 @@ def find_blocked_child(facts: JobFacts) -> int | None:
     ids = [job.pk for job in jobs]
     markers = Step.objects.using(facts.job._state.db).filter(job_id__in=ids, name__in=cleanup.NOT_RESUMABLE)
     blocked = chain(
-        (job.pk for job in jobs if needs_code_change(job) or is_over_budget(job)),
+        (job.pk for job in jobs if needs_code_change(job) or is_over_budget(job) or has_timed_out(job)),
         facts.jobs.filter(pk__in=ids, input=ERASED).values_list("pk", flat=True),
         markers.order_by("job_id").values_list("job_id", flat=True),
     )
@@ -82,6 +82,18 @@ def find_spawn(facts: JobFacts, child_ids: set[int]) -> str | None:
         ids = decode(step.value) if step.name.startswith(SPAWN) else None
         if isinstance(ids, list) and not child_ids.isdisjoint(ids):
             return step.name
+    return None
+
+
+def find_timed_out_wait(facts: JobFacts) -> str | None:
+    """Return the wait whose recorded timeout has failed the job."""
+    if not has_timed_out(facts.job):
+        return None
+    points = list_points(facts.job, facts.history)
+    for step in reversed(facts.history):
+        match unwrap(decode(step.value)) if step.name.startswith(AWAIT) and step.name in points else None:
+            case {"timeout": True}:
+                return step.name
     return None
 
 

@@ -73,6 +73,11 @@ def needs_code_change(job: Any) -> bool:
     return is_unstorable or has_error(job, *MISMATCHES, *_CODE_ERRORS)
 
 
+def has_timed_out(job: Any) -> bool:
+    """Return whether a job has failed because a wait timed out. Every retry replays that timeout."""
+    return job.state == "failed" and has_error(job, "SignalTimeout")
+
+
 def has_error(job: Any, *classes: str) -> bool:
     """Return whether the last error of a model instance or a row is one of these exceptions of django_belay."""
     return get_last_error(job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]

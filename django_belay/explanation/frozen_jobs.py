@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
+from django_belay._api.privacy import mask_exceptions
 from django_belay.contract.outcome import DIFFERENCE, FALLBACK_STEP, HANDLER_STEP
 from django_belay.problems.code_versions import find_other_version
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
@@ -23,7 +24,8 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
         (job.kind, job.await_scope), HeldUp()
     )
     difference = str(get_last_error(job).get(DIFFERENCE, ""))
-    sentences = [style.text(difference), describe_held_up(held_up)]
+    shown = style.text(mask_exceptions(difference, with_payloads=facts.with_payloads))
+    sentences = [shown, describe_held_up(held_up)]
     if is_rerun_refused(job.errors):
         suggestions = [Suggestion("open_children", job)] if facts.failed_descendants else []
         text = _(

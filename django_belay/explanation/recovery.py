@@ -47,6 +47,7 @@ class Recovery:
             or self._for_handler()
             or self.for_code()
             or self._for_budget()
+            or self._for_timeout()
             or self._for_children()
             or self._for_caught_failure()
             or Advice([self._retry(), dismiss], self._describe_path())
@@ -256,7 +257,7 @@ class Recovery:
         """Advise on a job whose ``ctx.on_abort()`` calls have run, which may or may not have undone anything."""
         handled, names = self._read_other_calls()
         is_stuck = not handled.can_force if handled else bool(causes.find_caught_failure(self.facts))
-        if not (is_stuck or causes.find_lost_spawn(self.facts)):
+        if not (is_stuck or causes.find_lost_spawn(self.facts) or causes.find_timed_out_wait(self.facts)):
             onward = self._retry("retry_compensated")
         else:
             onward = self._fork_before_failures(handled)._replace(force=True)
@@ -311,7 +312,8 @@ class Recovery:
             self.facts, set(map(get_first_id, children))
         )
         points = list_points(self.job, self.facts.history)
-        known = [call for call in (*calls, failure, spawn) if call and call in points]
+        wait = causes.find_timed_out_wait(self.facts)
+        known = [call for call in (*calls, failure, spawn, wait) if call and call in points]
         point = min(known, key=points.__getitem__, default=None)
         return self._fork(point) if handled else Suggestion("fork", self.job, point=point)
 
@@ -356,6 +358,14 @@ class Recovery:
         if self.error.get("error") == "budget_exceeded" and self.facts.exhausted_ancestor:
             return Advice([Suggestion("retry_budget", self.facts.exhausted_ancestor)])
         return None
+
+    def _for_timeout(self) -> Advice | None:
+        wait = causes.find_timed_out_wait(self.facts)
+        if wait is None:
+            return None
+        cause = _("The timeout is recorded, so a retry fails in the same way.")
+        sentences = [cause, self._format(_("Fork the job from {name} to wait again."), wait)]
+        return self._withhold(Advice([self._fork(wait), Suggestion("dismiss", self.job)], sentences), cause)
 
     def _for_children(self) -> Advice | None:
         inspect = [Suggestion("open_children", self.job)] if self.facts.failed_descendants else []

@@ -11,6 +11,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay._api.privacy import mask_keys
 from django_belay._api.timezones import to_utc
 from django_belay.contract.error_entry import IN_HANDLER
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
@@ -163,7 +164,8 @@ class StatusSummary:
             )
             yield self.style.format(text, name=name, when=self._when(until))
         if job.await_scope and job.await_scope != job_scope(job.pk):
-            yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(job.await_scope))
+            scope = str(mask_keys(job, with_payloads=self.facts.with_payloads)["await_scope"])
+            yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(scope))
 
     @property
     def _is_waiting_fork(self) -> bool:
@@ -259,7 +261,9 @@ class StatusSummary:
                 "Cancellation requested. The job will stop at its next step, unless it is interrupted first."
             )
         if last := self.facts.last_activity:
-            yield self.style.format(_("Last activity: {ago}."), ago=format_relative(last, self.now))
+            # The job may have written since ``now`` was read, or its worker's clock may be ahead.
+            ago = format_relative(min(last, self.now), self.now)
+            yield self.style.format(_("Last activity: {ago}."), ago=ago)
 
     def _succeeded(self) -> Iterator[str]:
         job = self.job
@@ -271,6 +275,8 @@ class StatusSummary:
         else:
             text = _("Succeeded at {when}, {duration} after it first started.")
         yield self.style.format(text, when=self._when(self.job.finished_at), duration=duration)
+        if job.cancel_requested:
+            yield _("Cancellation was requested, but it came too late to stop the job.")
 
     def _failed(self) -> Iterator[str]:
         text = ngettext(

@@ -255,7 +255,7 @@ def get_json(label: str, text: str, *, max_bytes: int | None = None) -> Any:
     """Parse JSON. If the value has a size limit, ``-`` reads it from standard input."""
     parse_json = partial(parsing.parse_json, warn=warn_ambiguous)
     if max_bytes is None or text != "-":
-        return parse(label, parse_json, text)
+        return parse(label, partial(parse_json, in_shell=True), text)
     return parse(label, parse_json, _read_stdin(label, max_bytes, max(max_bytes * MAX_EXPANSION, 2**20)))
 
 

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Any
 
 from django_belay._api.extension_jobs import find_extension, format_attempts
+from django_belay._api.privacy import mask_keys
 from django_belay.contract.error_entry import OMITTED, format_error_entry
 from django_belay.contract.job import Event
 from django_belay.contract.job import Job as JobRow
@@ -91,8 +92,9 @@ def _list_details(facts: JobFacts) -> Iterator[tuple[str, object]]:
         yield "Waiting for", f"job {member.pk} ({member.wf_name}): {format_state(get_display_state(member))}"
     yield "Waiting for", facts.turn_holder_id and f"job {facts.turn_holder_id}"
     yield "Schedule", job.cron_name
-    yield "Unique key", None if is_reserved(job.unique_key or "") else job.unique_key
-    yield "Partition", job.partition_key
+    keys = mask_keys(job, with_payloads=True)
+    yield "Unique key", None if is_reserved(job.unique_key or "") else keys["unique_key"]
+    yield "Partition", keys["partition_key"]
 
 
 def _list_payloads(row: JobRow) -> Iterator[tuple[str, object]]:

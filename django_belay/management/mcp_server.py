@@ -19,7 +19,7 @@ from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
-from django_belay._api import access, admin_log
+from django_belay._api import access, admin_log, privacy
 from django_belay._api.control import resolve_id
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
@@ -54,7 +54,7 @@ INSTRUCTIONS: Final = (
 _SUMMARY_FIELDS: Final = (
     "id", "kind", "queue", "state", "attempt", "inserted_at", "ready_at", "finished_at", "workflow_id",
 )  # fmt: skip
-_PAYLOAD_FIELDS: Final = ("input", "meta", "result", "errors")
+_PAYLOAD_FIELDS: Final = ("input", "meta", "result", "errors", *privacy.KEYS)
 
 JobId = Annotated[int, Field(ge=0, lt=2**63)]
 JobIds = Annotated[list[JobId], Field(min_length=1, max_length=MAX_ROWS)]
@@ -124,7 +124,8 @@ class Tools:
 
         The scheduled count includes the retrying jobs.
         """
-        problems = [problem.as_dict() for problem in find_problems()]
+        with_payloads = self._has_perm("view_job_payload")
+        problems = [problem.as_dict(with_payloads=with_payloads) for problem in find_problems()]
         return output.dump({"problems": problems, "queues": failures.stats_with_retrying()})
 
     def list_failures(self, queue: str | None = None, kind: str | None = None) -> str:

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TextIO, TypeVar
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
 from django_belay._api.extension_jobs import find_extension
+from django_belay._api.privacy import mask_input, mask_keys
 from django_belay._api.waits import list_awaited_names
 from django_belay._platform import files
 from django_belay.contract import envelope
@@ -167,8 +168,9 @@ def add_dry_run(parser: CommandParser) -> None:
 
 
 def job_as_json(job: Job) -> dict[str, Any]:
-    """Return all fields of a job, with the result decoded and a wait for several signals listed."""
+    """Return all fields of a job, with sensitive arguments masked, the result decoded and awaited signals listed."""
     fields = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
+    fields |= {"input": mask_input(job.kind, job.input), **mask_keys(job, with_payloads=True)}
     fields["result"] = envelope.decode_or_opaque(job.result)
     if job.await_name == ANY_SIGNAL:
         fields["awaited_signals"] = list_awaited_names(job)

@@ -429,7 +429,7 @@ def decode_text(data: bytes) -> str:
         raise ParseError(f"The text is not valid UTF-8 at byte {error.start:,}. Save it as UTF-8.") from None
 
 
-def parse_json(data: str | bytes, *, warn: Warn | None = None) -> Any:
+def parse_json(data: str | bytes, *, warn: Warn | None = None, in_shell: bool = False) -> Any:
     """Parse one JSON value. Error messages omit values, which may be secret.
 
     A repeated key is ambiguous, because only its last value is kept.
@@ -443,7 +443,7 @@ def parse_json(data: str | bytes, *, warn: Warn | None = None) -> Any:
         value = loads(text.encode("utf-8", "surrogatepass"))
     except JsonError as error:
         problem = error.message.removeprefix("not valid JSON: ")
-        raise ParseError(f"The input is not valid JSON: {problem}.{_json_hint(text)}") from None
+        raise ParseError(f"The input is not valid JSON: {problem}.{_json_hint(text, in_shell)}") from None
     json.loads(text, object_pairs_hook=lambda pairs: _check_keys(pairs, warn))
     return value
 
@@ -457,11 +457,12 @@ def _check_keys(pairs: list[tuple[str, Any]], warn: Warn | None) -> None:
         seen.add(key)
 
 
-def _json_hint(text: str) -> str:
+def _json_hint(text: str, in_shell: bool) -> str:
     if any(word in text for word in ("True", "False", "None")):
         return " Write true, false and null in lowercase, and put strings in double quotes."
     if ('"' not in text and any(map(str.isalpha, text))) or "\u201c" in text or "\u201d" in text:
-        return ' Put keys and strings in straight double quotes ("). In a shell, check that it keeps them.'
+        hint = ' Put keys and strings in straight double quotes (").'
+        return f"{hint} Check that your shell keeps them." if in_shell else hint
     return ""
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal
 
+from django_belay._api.privacy import mask_exceptions
 from django_belay.utils.printable import printable
 
 Level = Literal["error", "warning"]
@@ -51,6 +52,11 @@ class Problem:
     last_failure: datetime | None = None
     last_incident: datetime | None = None
 
-    def as_dict(self) -> dict[str, str | None]:
+    def get_text(self, *, with_payloads: bool) -> str:
+        """Return the text, which names the class of an exception only if payloads may be read."""
+        return mask_exceptions(self.text, with_payloads=with_payloads)
+
+    def as_dict(self, *, with_payloads: bool = True) -> dict[str, str | None]:
         """Return the key, level, text and queue."""
-        return {"key": self.key, "level": self.level, "text": self.text, "queue": self.queue}
+        text = self.get_text(with_payloads=with_payloads)
+        return {"key": self.key, "level": self.level, "text": text, "queue": self.queue}

@@ -11,8 +11,10 @@ from django.db import connections
 from django.db.models import BooleanField, ExpressionWrapper, F, Func, Q, QuerySet, TextField, Value
 from django.db.models.functions import Substr
 
+from django_belay._api.privacy import is_sensitive_argument
 from django_belay.contract.admission import Partition
-from django_belay.utils.masking import is_secret_name, mask_and_truncate
+from django_belay.registry import registry
+from django_belay.utils.masking import MASK, is_secret_name, mask_and_truncate
 
 COUNTS: Final = ("ready", "running", "scheduled", "awaiting")
 #: The number of jobs that are read in each state.
@@ -59,19 +61,22 @@ def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now
     if connections[jobs.db].vendor == "postgresql":  # Read the claims' indexes instead of the table.
         jobs = jobs.order_by("priority", "ready_at")
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    kinds: set[str] = set()
     stopped_at = None
     for state in ("ready", "running", "awaiting"):
-        rows = list(jobs.filter(state=state).values_list(key, due)[: MAX_JOBS + 1])
+        rows = list(jobs.filter(state=state).values_list(key, due, "kind")[: MAX_JOBS + 1])
         if len(rows) > MAX_JOBS:
             stopped_at = MAX_JOBS
-        for text, is_due in rows[:MAX_JOBS]:
+        for text, is_due, kind in rows[:MAX_JOBS]:
+            kinds.add(kind)
             counts[text or ""][_classify(state, is_due)] += 1
 
     def rank(text: str) -> tuple[int, int, str]:
         return -counts[text]["ready"] - counts[text]["running"], -counts[text].total(), text
 
+    is_secret = _is_secret(partition, kinds)
     keys = [
-        KeyCounts(key=_mask(partition, text), **counts[text]) for text in sorted(counts, key=rank)[:MAX_KEYS]
+        KeyCounts(key=_mask(text, is_secret), **counts[text]) for text in sorted(counts, key=rank)[:MAX_KEYS]
     ]
     return BusiestKeys(keys=keys, stopped_at=stopped_at)
 
@@ -83,7 +88,12 @@ def _classify(state: str, is_due: bool | None) -> str:
     return "ready" if state == "awaiting" and is_due else state
 
 
-def _mask(partition: Partition, text: str) -> str:
-    return (
-        "***" if text and is_secret_name(partition.key) else mask_and_truncate(text, max_bytes=MAX_KEY_BYTES)
+def _is_secret(partition: Partition, kinds: set[str]) -> bool:
+    definitions = filter(None, map(registry.find, kinds)) if partition.column == "input" else ()
+    return is_secret_name(partition.key) or any(
+        is_sensitive_argument(one, partition.key) for one in definitions
     )
+
+
+def _mask(text: str, is_secret: bool) -> str:
+    return MASK if text and is_secret else mask_and_truncate(text, max_bytes=MAX_KEY_BYTES)

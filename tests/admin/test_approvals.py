@@ -110,7 +110,9 @@ def test_invalid_answer_is_shown_again_and_rejection_needs_no_data(admin_client:
     )
     assert not LogEntry.objects.exists()
     assert "Rejected request" in page_text(answer(admin_client, job_id, "reject"))
-    assert "was rejected by admin" in page_text(answer(admin_client, job_id, "approve", amount="1"))
+    assert "admin has already rejected this request." in page_text(
+        answer(admin_client, job_id, "approve", amount="1")
+    )
     drain()
     assert client.get(job_id).result(timeout=0) == [False, "admin", "", {}]
     assert LogEntry.objects.count() == 1

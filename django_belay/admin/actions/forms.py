@@ -177,13 +177,14 @@ class _SignalNameForm(ActionForm):
 
 
 class SignalForm(_SignalNameForm, PayloadForm):
-    """A form for sending a signal. It suggests the signals that the jobs are waiting for."""
+    """A form for sending a signal. It suggests the signals that the jobs wait for, now or once they are unfrozen."""
 
     empty_help_text = _("None of the selected jobs is waiting for a signal.")
     field_order = ("name", "payload")
 
     def names(self) -> Mapping[str, int]:
-        waits = dict(Job.objects.filter(pk__in=self._ids, state="awaiting").values_list("pk", "await_name"))
+        jobs = Job.objects.filter(pk__in=self._ids, state__in=("awaiting", "paused"))
+        waits = dict(jobs.values_list("pk", "await_name"))
         counts = Counter(filter(None, waits.values()))
         scopes = [job_scope(pk) for pk, name in waits.items() if name == ANY_SIGNAL]
         lists = Signal.objects.filter(scope__in=scopes, name=WAIT_LIST).values_list("payload", flat=True)

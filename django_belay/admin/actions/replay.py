@@ -8,6 +8,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_belay._api.privacy import mask_exceptions
 from django_belay.engine.replay_report import display_text
 from django_belay.management.output import printable
 from django_belay.management.processes.replay import REFUSED, replay_in_subprocess
@@ -61,7 +62,7 @@ def _rows(report: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[st
     if report["misfit"]:
         yield _("Outcome mismatch"), display_text(report["misfit"])
     for text in report["divergences"]:
-        yield _("Divergence"), text
+        yield _("Divergence"), mask_exceptions(text, with_payloads=with_payload)
     if report["matches"] is not None:
         yield (
             _("Result"),

@@ -45,7 +45,9 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
 
 def _match_identifier(text: str, with_payloads: bool) -> Q:
     """Match a unique key, workflow ID or ``#ID``. A plain number is a job ID only if it can't be an argument."""
-    keys = [text, *(extension.get_unique_key(text) for extension in registry.extensions)]
+    keys = [extension.get_unique_key(text) for extension in registry.extensions]
+    if with_payloads:  # Any other key may contain an argument.
+        keys.append(text)
     condition = Q(unique_key__in=keys) | Q(workflow_id=text)
     job_id = parse_digits(text.removeprefix("#")) if text[0] == "#" or not with_payloads else None
     return condition if job_id is None else condition | Q(pk=job_id)

@@ -261,6 +261,9 @@ def _last_error(job: Any) -> SafeString | str:
         return ""
     message = get_error_message(entry)
     line = message.line if message else describe_error(entry)
+    if job.state == "succeeded":
+        text = format_html(gettext("Earlier error: {error}"), error=line)
+        return format_html('<span class="quiet">· {}</span>', text)
     return format_html(
         '<span class="belay-error" title="{}">{}</span>', message.text if message else "", line
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
@@ -15,9 +15,10 @@ from django.db.models.functions import Cast, Length, Substr
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
-from django_belay._api import form_data, legacy
+from django_belay._api import form_data
+from django_belay._api.privacy import mask_input
 from django_belay._api.timezones import to_utc
-from django_belay.admin.history import entries_since
+from django_belay.admin.history import entries_since, prepare_entries
 from django_belay.admin.payload import format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
@@ -43,6 +44,7 @@ from django_belay.records.reserved import (
 )
 from django_belay.records.shared_compensations import TO_RUN, find_shared_id, list_owned
 from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
+from django_belay.utils.masking import MASK
 
 #: The columns of a job that require the permission ``view_job_payload``.
 PAYLOADS: Final = ("input", "meta", "result", "errors")
@@ -134,7 +136,7 @@ def read_history_page(facts: JobFacts, *, back: int, events_before: int | None) 
         signals=_signals(job, with_payloads),
         compensations=_compensations(job.pk) if DECLARED in names else (),
         shares_with=sorted(set(filter(None, map(find_shared_id, names))) - {job.pk}),
-        actions=list(_actions(job, with_payloads)),
+        actions=_actions(job, with_payloads),
         children=read_most_urgent(children, _JOB_COLUMNS, MAX_JOBS) if facts.children.total else (),
         enqueued=read_most_urgent(enqueued, _JOB_COLUMNS, MAX_JOBS),
     )
@@ -230,14 +232,13 @@ def _with_payload(rows: Any, allowed: bool) -> Any:
     return rows.annotate(size=size).annotate(content=content)
 
 
-def _actions(job: Job, with_payloads: bool) -> Iterator[LogEntry]:
-    """Yield the job's most recent admin log entries."""
+def _actions(job: Job, with_payloads: bool) -> list[LogEntry]:
+    """Return the job's most recent admin log entries."""
     entries = LogEntry.objects.filter(content_type=get_content_type_for_model(job), object_id=str(job.pk))
     rows = entries_since(entries, job.inserted_at).select_related("user")
-    for entry in rows.order_by("-action_time", "-pk")[:MAX_LOG_ENTRIES]:
-        if not with_payloads:
-            entry.change_message = legacy.remove_reason(entry.change_message)
-        yield entry
+    latest = list(rows.order_by("-action_time", "-pk")[:MAX_LOG_ENTRIES])
+    prepare_entries(job, latest, with_payloads=with_payloads)
+    return latest
 
 
 def signal_key(scope: str, name: str) -> str:
@@ -250,7 +251,7 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
 
     Args:
         source: ``"step"``, ``"event"``, ``"signal"`` or the name of a job column.
-        name: The step name, the event number or the :func:`signal_key`.
+        name: The step name, the event number or the :func:`signal_key`. A masked scope is the one that the job awaits.
     """
     rows, column = _locate(job_id, source, name)
     if rows is None:
@@ -265,6 +266,8 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
     value = rows.values_list(column, flat=True).first()
     if is_binary:
         value = envelope.decode_or_opaque(value)
+    if source == "input":
+        value = mask_input(rows.values_list("kind", flat=True).first() or "", value)
     if source == "step":
         value = plain_value(name, value)
         if Step.objects.filter(job_id=job_id, name=REQUEST + get_request_id(name)).exists():
@@ -275,13 +278,17 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
 def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, str]:
     if job_id >= 2**63 or "\0" in name:
         return None, ""
-    if source == "step":
+    if source == "step" and not name.startswith(
+        HIDDEN_STEPS
+    ):  # Those include the arguments of compensations.
         return Step.objects.filter(job_id=job_id, name=name), "value"
     if source == "event" and (seq := parse_digits(name, max_digits=9)) is not None:
         return Event.objects.filter(job_id=job_id, seq=seq), "payload"
     if source == "signal":
         scope, _space, signal = name.partition(" ")
-        return Signal.objects.filter(scope=unquote(scope), name=signal), "payload"
+        scope = unquote(scope)
+        scopes = Job.objects.filter(pk=job_id).values("await_scope") if scope == MASK else [scope]
+        return Signal.objects.filter(scope__in=scopes, name=signal), "payload"
     if source in PAYLOADS:
         return Job.objects.filter(pk=job_id), source
     return None, ""

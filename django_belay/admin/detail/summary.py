@@ -13,6 +13,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay._api.privacy import mask_keys
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.formatting import (
     format_cost,
@@ -104,10 +105,11 @@ def get_summary(facts: JobFacts, history: HistoryPage, urls: JobUrls) -> list[tu
     if job.cron_name:
         schedule = link(job.cron_name, "cron_change", job.cron_name)
         rows.append((_("Schedule"), format_html("{} {}", schedule, format_time(job.cron_slot, now))))
+    keys = mask_keys(job, with_payloads=facts.with_payloads)
     if job.unique_key and not is_reserved(job.unique_key):  # A child's generated key only repeats its parent.
-        rows.append((_("Unique key"), sanitize(job.unique_key)))
+        rows.append((_("Unique key"), sanitize(keys["unique_key"])))
     if job.partition_key:
-        rows.append((_("Partition"), sanitize(job.partition_key)))
+        rows.append((_("Partition"), sanitize(keys["partition_key"])))
     return rows
 
 
@@ -154,10 +156,11 @@ def format_state_counts(counts: Mapping[str, int]) -> SafeString:
     )
 
 
-def get_columns(job: Job) -> Iterator[tuple[str, str]]:
+def get_columns(facts: JobFacts) -> Iterator[tuple[str, str]]:
     """Yield the name and stored value of every column except the payloads."""
+    keys = mask_keys(facts.job, with_payloads=facts.with_payloads)
     for column in Job._meta.concrete_fields:
         if column.name not in PAYLOADS:
-            value = getattr(job, column.attname)
+            value = keys.get(column.name, getattr(facts.job, column.attname))
             shown = value[:MAX_ARRAY_ITEMS] if isinstance(value, list) else value
             yield column.name, "–" if value is None else sanitize(str(shown))

@@ -9,20 +9,20 @@ from datetime import datetime
 from operator import itemgetter
 from typing import Any, Final
 
-from django.conf import settings
 from django.core.paginator import Paginator
 from django.template.defaultfilters import filesizeformat
-from django.utils import translation
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import DisplayCount, format_duration
+from django_belay._api.privacy import mask_keys
 from django_belay._api.timezones import to_utc
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens
+from django_belay.admin.history import translate_messages
 from django_belay.admin.payload import Payload, build_payload, format_name, sanitize
 from django_belay.contract.doom import DOOMED
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
@@ -306,8 +306,7 @@ class Timeline:
 
     def _find_logged(self, templates: Sequence[str], **params: object) -> list[Any]:
         """Return the admin log entries that have one of these messages, in English or the site's language."""
-        with translation.override(settings.LANGUAGE_CODE):
-            texts = {text % params for template in templates for text in (template, _(template))}
+        texts = {text % params for text in translate_messages(templates)}
         return [entry for entry in self.history.actions if entry.change_message in texts]
 
     def _find_answers(self, ids: Iterable[str]) -> list[Any]:
@@ -352,6 +351,7 @@ class Timeline:
 
     def _signal(self, row: dict[str, Any]) -> TimelineEntry:
         name, payload = format_name(row["name"]), self._signal_payload(row)
+        scope = self._mask_scope(row["scope"])
         if row["name"] == CANCEL_SIGNAL:
             text: str = _("Cancellation requested")
             payload = get_error_message(row["content"]) if isinstance(row["content"], dict) else None
@@ -360,19 +360,21 @@ class Timeline:
         elif row["scope"] == job_scope(self.job.pk):
             text = format_html(_("Received signal {name}"), name=name)
         else:
-            text = format_html(
-                _("Received signal {name} in scope {scope}"), name=name, scope=sanitize(row["scope"])
-            )
-        return TimelineEntry(
-            key=sanitize(f"signal-{row['scope']}-{row['name']}"), tone="wait", text=text, payload=payload
-        )
+            text = format_html(_("Received signal {name} in scope {scope}"), name=name, scope=sanitize(scope))
+        key = sanitize(f"signal-{scope}-{row['name']}")
+        return TimelineEntry(key=key, tone="wait", text=text, payload=payload)
+
+    def _mask_scope(self, scope: str) -> str:
+        if scope != self.job.await_scope:
+            return scope
+        return str(mask_keys(self.job, with_payloads=self.with_payloads)["await_scope"])
 
     def _action(self, entry: Any) -> TimelineEntry:
         text = _attribute(entry, sanitize(entry.get_change_message()))
         return TimelineEntry(key=f"action-{entry.pk}", tone="wait", text=text)
 
     def _signal_payload(self, row: dict[str, Any], decode: Decode | None = None) -> Payload | None:
-        url = self.urls.value(self.job.pk, "signal", signal_key(row["scope"], row["name"]))
+        url = self.urls.value(self.job.pk, "signal", signal_key(self._mask_scope(row["scope"]), row["name"]))
         return self._payload(row, url, decode)
 
     def _payload(self, row: dict[str, Any], url: str, decode: Decode | None = None) -> Payload | None:

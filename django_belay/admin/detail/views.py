@@ -16,6 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_belay import conf
 from django_belay._api.formatting import format_number
+from django_belay._api.privacy import mask_exceptions, mask_input
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import has_perm
@@ -157,7 +158,10 @@ def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
         "cause": cause,
         "last_error": cause and cause.message,  # For templates that override the page.
         "progress": progress,
-        "divergences": [one._replace(text=sanitize(one.text)) for one in decode_reports(job.divergences)],
+        "divergences": [
+            one._replace(text=sanitize(mask_exceptions(one.text, with_payloads=with_payloads)))
+            for one in decode_reports(job.divergences)
+        ],
         "leading_buttons": leading,
         "is_choice": status.advice.is_choice,
         "other_buttons": other,
@@ -169,7 +173,7 @@ def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
         "unread": timeline.build_unread(),
         "entries": entries,
         "pages": pages,
-        "columns": list(get_columns(job)),
+        "columns": list(get_columns(facts)),
         "follow_url": "" if back or job.is_finished else urls.job(job.pk, "job_progress", **query),
         "follow_s": REFRESH_S,
     }
@@ -225,13 +229,13 @@ def _payloads(job: Any, published: Payload | None, urls: JobUrls) -> list[tuple[
         payloads.append((_("Result"), result))
     if published:
         payloads.append((_("Published value"), published))
-    url = urls.value(job.pk, "input")
-    if (call := get_arguments(job.kind, job.input)) is not None:
+    url, input = urls.value(job.pk, "input"), mask_input(job.kind, job.input)
+    if (call := get_arguments(job.kind, input)) is not None:
         payloads.append((_("Arguments"), Payload(line=sanitize(call["args"]))))
         payloads.append((_("Keyword arguments"), Payload(line=sanitize(call["kwargs"]))))
         payloads.append((_("Stored message"), Payload(url=url)))
     else:
-        payloads.append((_("Input"), build_payload(job.input, url=url)))
+        payloads.append((_("Input"), build_payload(input, url=url)))
     meta = job.meta
     if isinstance(meta, dict):  # A continuation's own keys are shown elsewhere on the page.
         meta = {key: value for key, value in meta.items() if key not in select(Place.META, Trait.HIDDEN)}

@@ -112,7 +112,8 @@ def _describe_problem(request: HttpRequest, problem: Problem) -> Context:
     links = [
         link(item.label, _link_url(item)) for item in problem.links if has_perm(request, item.permission)
     ]
-    return {"tone": LEVEL_TONES[problem.level], "text": problem.text, "links": links}
+    text = problem.get_text(with_payloads=has_perm(request, "view_job_payload"))
+    return {"tone": LEVEL_TONES[problem.level], "text": text, "links": links}
 
 
 def _link_url(item: Link) -> str:

@@ -12,6 +12,7 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
 from django.core.management import CommandError, call_command
+from django.views.decorators.debug import sensitive_variables
 from mcp import Client
 
 from django_belay import Budget, Workflow, approvals, client, job
@@ -168,6 +169,24 @@ def test_payloads_require_permission() -> None:
     user.is_active = False
     user.save()
     assert "is inactive" in call("get_stats")
+
+
+@job(kind="mcp.keyed", unique=lambda email: email, partition_key=lambda email: email)
+@sensitive_variables("email")
+def keyed(ctx, email: str) -> None:
+    ctx.wait_signal("go", scope=email)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("permissions", [(), ("view_job_payload",)])
+def test_keys_and_sensitive_arguments_are_hidden(permissions: tuple[str, ...]) -> None:
+    create_user("view_job", *permissions)
+    job_id = keyed.enqueue("private address").id
+    drain()
+    result = call("get_job", job_id=job_id)
+    assert "private" not in json.dumps(result)
+    assert result["job"].get("input") == ({"email": "***"} if permissions else None)
+    assert ("unique_key" in result["job"]) is bool(permissions)
 
 
 def test_encrypted_and_long_payloads_are_not_returned_whole() -> None:
