@@ -22,7 +22,7 @@ from . import (
 from .actions import definitions
 from .actions import views as actions
 from .actions.forms import ActionForm
-from .actions.progress import ActionRun
+from .actions.runs import ActionRun
 from .changelist import views as changelist
 from .detail import views as detail
 from .graph import views as graph

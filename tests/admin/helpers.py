@@ -11,8 +11,11 @@ from django.contrib.messages import get_messages
 from django.test import Client
 from django.urls import reverse
 
+from django_belay.contract import envelope
 from django_belay.contract.job import NewJob
+from django_belay.contract.names import spawn_step
 from django_belay.contract.outcome import Failed
+from django_belay.storage.base import NewStep
 from tests.app import jobs
 from tests.integration.manual_worker import run as finish_next
 from tests.integration.manual_worker import storage
@@ -79,6 +82,14 @@ def insert(**fields: Any) -> int:
     job = NewJob(**{"kind": "belay_testapp.echo", "input": {"value": 1}, **fields})
     (inserted,) = storage().insert_jobs([job], now=datetime.now(UTC))
     return inserted.job_id
+
+
+def insert_child(parent_id: int) -> int:
+    """Insert a child job with its parent's record of it, and return its ID."""
+    job_id = insert(parent_id=parent_id)
+    record = NewStep(name=spawn_step(str(job_id)), value=envelope.encode([job_id]))
+    storage().put_step(parent_id, record, now=datetime.now(UTC))
+    return job_id
 
 
 def make_failed_job() -> int:

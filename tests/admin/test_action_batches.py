@@ -16,7 +16,7 @@ from django.urls import reverse
 
 from django_belay import client as belay
 from django_belay.admin import job_query
-from django_belay.admin.actions import progress, scope
+from django_belay.admin.actions import progress, scope, views
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
@@ -24,7 +24,16 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import Ack
-from tests.admin.helpers import act, confirm, finish_action, insert, make_failed_job, page_text, signed_state
+from tests.admin.helpers import (
+    act,
+    confirm,
+    finish_action,
+    insert,
+    insert_child,
+    make_failed_job,
+    page_text,
+    signed_state,
+)
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, storage
 
@@ -145,50 +154,69 @@ def tree() -> list[int]:
     """A root job with five children and five grandchildren. The root and its first child have succeeded."""
     root = jobs.echo.enqueue(1).id
     ack(claim(take=1)[0], Succeeded(b"1"))
-    children = [insert(parent_id=root) for _ in range(5)]
+    children = [insert_child(root) for _ in range(5)]
     ack(claim(take=1)[0], Succeeded(b"1"))
-    ids = [root, *children, *(insert(parent_id=child) for child in children)]
+    ids = [root, *children, *(insert_child(child) for child in children)]
     wait_for_index()
     return ids
 
 
-def test_tree_is_cancelled_across_requests(
+def test_selected_descendants_are_counted_once(
     admin_client: Client, limit_batches: LimitBatches, tree: list[int]
 ) -> None:
     limit_batches("cancel_tree", 1, page=2)
-    page = act(admin_client, "cancel_tree", ids=tree[0])
-    progress_page = act(admin_client, "cancel_tree", run=signed_state(page))
-    assert "Processed 1 job. Now processing descendants." in page_text(progress_page)
-    assert 0 < states(tree).count("cancelled") < 4
-    messages, requests = finish_action(admin_client, "cancel_tree", progress_page)
-    assert messages[0] == "9 jobs were cancelled."
-    assert requests > 4
+    page = act(admin_client, "cancel_tree", ids=[tree[0], tree[2], tree[-1]])
+    assert page.context["title"] == "Cancel 9 jobs, including descendants"
+    assert confirm(admin_client, "cancel_tree", page) == [
+        "9 jobs were cancelled.",
+        "1 job was skipped because its state is “succeeded”.",
+    ]
     assert states(tree) == ["succeeded"] * 2 + ["cancelled"] * 9
     assert LogEntry.objects.count() == 9
 
 
-def test_restarted_tree_cancellation_completes(
-    admin_client: Client, limit_batches: LimitBatches, tree: list[int]
+@pytest.mark.parametrize("dropped", range(3), ids=["first", "middle", "last"])
+@pytest.mark.parametrize("max_planned", [6, 1])
+@pytest.mark.parametrize(("name", "data"), [("freeze", {}), ("cancel", {}), ("steer", {"payload": "1"})])
+def test_dropped_response_changes_neither_the_result_nor_the_history(
+    admin_client: Client,
+    limit_batches: LimitBatches,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    data: dict[str, str],
+    max_planned: int,
+    dropped: int,
 ) -> None:
-    limit_batches("cancel_tree", 1, page=2)
-    act(admin_client, "cancel_tree", run=signed_state(act(admin_client, "cancel_tree", ids=tree[0])))
+    ids = jobs.echo.enqueue_many([{"value": n} for n in range(6)]).ids
     wait_for_index()
-    confirm(admin_client, "cancel_tree", act(admin_client, "cancel_tree", ids=tree[0]))
-    assert states(tree) == ["succeeded"] * 2 + ["cancelled"] * 9
+    limit_batches(name, 2)
+    monkeypatch.setattr(views, "MAX_PLANNED", max_planned)
+    page = act(admin_client, name, query="state=ready")
+    for _request in range(dropped):
+        page = act(admin_client, name, run=signed_state(page), **data)
+    act(admin_client, name, run=signed_state(page), **data)
+    admin_client.cookies.pop("messages", None)
+    wait_for_index()
+    assert confirm(admin_client, name, page, **data) == [ACTIONS[name].success_message % {"count": 6}]
+    assert sorted(map(int, LogEntry.objects.values_list("object_id", flat=True))) == sorted(ids)
 
 
-def test_resubmitted_page_does_not_repeat_work(admin_client: Client, limit_batches: LimitBatches) -> None:
-    ids = fail_all(4)
-    limit_batches("retry", 2)
+def test_same_page_with_other_data_is_another_action(admin_client: Client) -> None:
+    job_id = insert()
+    wait_for_index()
+    page = act(admin_client, "steer", ids=job_id)
+    for payload in (1, 2):
+        confirm(admin_client, "steer", page, payload=payload)
+        assert [signal.payload for signal in belay.signals(job_id)] == [payload]
+
+
+def test_partial_plan_says_so(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(views, "MAX_PLANNED", 2)
+    belay.erase_payload(fail_all(4)[0])
     page = select_failed(admin_client)
-    act(admin_client, "retry", run=signed_state(page))
-    wait_for_index()
-    messages = confirm(admin_client, "retry", page)
-    assert messages == [
-        "2 jobs were retried.",
-        "2 jobs were skipped because their state changed in the meantime.",
-    ]
-    assert states(ids) == ["ready"] * 4
+    assert page.context["title"] == "Retry 2+ jobs"
+    assert "applies to 4 jobs, but this page describes only the newest 2." in page_text(page)
+    assert confirm(admin_client, "retry", page)[0] == "3 jobs were retried."
 
 
 def test_jobs_that_fail_after_selection_are_excluded(admin_client: Client) -> None:
@@ -318,9 +346,9 @@ def test_retry_reports_jobs_with_failed_dependencies(
     ack(first, FAILED)
     wait_for_index()
     limit_batches("retry", 1)
-    messages = confirm(admin_client, "retry", act(admin_client, "retry", ids=chain[1:]))
-    assert messages[0] == "0 jobs were retried."
-    assert "2 jobs were cancelled again because a dependency failed" in messages[1]
+    page = act(admin_client, "retry", ids=chain[1:])
+    assert page.context["title"] == "Retry 0 jobs"
+    assert "A dependency is still failed or cancelled." in page_text(page)
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 100])
@@ -347,7 +375,7 @@ def test_job_that_changed_state_is_reported_as_skipped(admin_client: Client) -> 
     wait_for_index()
     assert confirm(admin_client, "freeze", page) == [
         "0 jobs were frozen.",
-        "1 job was skipped because its state changed in the meantime.",
+        "1 job was skipped because its state is “succeeded”.",
     ]
     assert Job.objects.get(pk=job.id).state == "succeeded"
 

@@ -27,6 +27,7 @@ from tests.admin.helpers import (
     button_labels,
     confirm,
     insert,
+    insert_child,
     make_failed_job,
     page_text,
     run_action,
@@ -162,7 +163,7 @@ def test_confirmation_query_count_is_bounded(
     ids = [make_failed_job() for _ in range(12)]
     wait_for_index()
     act(admin_client, "retry", ids=ids[0])
-    with django_assert_max_num_queries(13):
+    with django_assert_max_num_queries(14):
         act(admin_client, "retry", ids=ids)
 
 
@@ -192,6 +193,7 @@ def test_cancelling_running_job_requests_cancellation(admin_client: Client) -> N
     wait_for_index()
     assert run_action(admin_client, "cancel", job.id) == ["Cancellation was requested for 1 running job."]
     assert belay.get_row(job.id).cancel_requested
+    assert history(job.id) == ["Cancellation requested."]
     assert not belay.signals("$interrupt")
     assert "Cancellation was requested" in run_action(admin_client, "cancel", job.id, interrupt="on")[0]
     assert belay.signals("$interrupt")
@@ -200,11 +202,12 @@ def test_cancelling_running_job_requests_cancellation(admin_client: Client) -> N
 def test_cancel_tree_counts_and_cancels_descendants(admin_client: Client) -> None:
     parent = jobs.echo.enqueue(1)
     finish_next(Succeeded(b"1"))
-    child = insert(parent_id=parent.id)
-    grandchild = insert(parent_id=child)
+    child = insert_child(parent.id)
+    grandchild = insert_child(child)
     wait_for_index()
     page = act(admin_client, "cancel_tree", ids=parent.id)
     assert "The selected jobs have 2 unfinished descendants." in page_text(page)
+    assert button_labels(page)[0] == "Cancel 2 jobs, including descendants"
     assert confirm(admin_client, "cancel_tree", page)[0] == "2 jobs were cancelled."
     assert {state(child), state(grandchild)} == {"cancelled"}
     assert history(grandchild) == ["Cancelled."]
@@ -263,7 +266,7 @@ def test_clearing_steering_signal_requires_steer_permission(admin_client: Client
     ]
     assert run_action(admin_client, "clear_signal", job.id, name="$steer") == [
         "The signal was cleared for 0 jobs.",
-        "1 job was skipped because it has no such signal.",
+        f"1 job was skipped: {job.id}. There is no such signal.",
     ]
     assert [signal.name for signal in belay.signals(job.id)] == ["go"]
 
@@ -340,4 +343,25 @@ def test_retry_of_undone_job_points_to_its_page(admin_client: Client) -> None:
     storage().put_step(
         job_id := make_failed_job(), NewStep(name=COMPENSATING, value=b"1"), now=datetime.now(UTC)
     )
-    assert f"undone: {job_id}. Its page shows how" in " ".join(run_action(admin_client, "retry", job_id))
+    page = act(admin_client, "retry", ids=job_id)
+    assert (page.context["title"], page.context["can_start"]) == ("Retry 0 jobs", False)
+    assert f"skipped: {job_id}. Completed work may have been undone." in page_text(page)
+
+
+def test_job_that_the_page_skips_stays_skipped(admin_client: Client) -> None:
+    ids = [jobs.echo.enqueue(1).id, jobs.echo.enqueue(1).id]
+    belay.freeze(ids[1])
+    wait_for_index()
+    page = act(admin_client, "freeze", ids=ids)
+    belay.unfreeze(ids[1])
+    assert confirm(admin_client, "freeze", page)[0] == "1 job was frozen."
+    assert list(map(state, ids)) == ["paused", "ready"]
+
+
+def test_run_now_does_not_end_a_wait_that_the_page_did_not_mention(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    wait_for_index()
+    page = act(admin_client, "run_now", ids=job.id)
+    park("approval")
+    assert confirm(admin_client, "run_now", page)[0] == "0 jobs are due now."
+    assert claim() == []

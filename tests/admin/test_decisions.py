@@ -180,9 +180,12 @@ def test_run_now_cannot_make_a_request_time_out(operator: Client, admin_client: 
     job_id, later = refund.enqueue().id, payout.using(run_after=timedelta(hours=1)).enqueue().id
     drain()
     wait_for_index()
-    done, skipped = run_action(operator, "run_now", job_id, later, can_answer="on")
+    page = act(operator, "run_now", ids=job_id)
+    assert "requires permission to answer approvals" in page.text
+    assert act(operator, "run_now", run=page.context["run"]).context["form"].errors
+    done, skipped = run_action(operator, "run_now", job_id, later)
     assert done == "1 job is due now."
-    assert f"requires permission to answer approvals ({job_id})" in skipped
+    assert f"skipped: {job_id}. A wait can be ended only" in skipped
     drain()
     assert approvals.pending(job_id)
     run_action(admin_client, "run_now", job_id)

@@ -5,7 +5,7 @@ from django.urls import reverse
 
 from django_belay import step
 from django_belay.contract.outcome import Failed
-from tests.admin.helpers import act, confirm, insert, page_text, run_action
+from tests.admin.helpers import act, confirm, insert, page_text
 from tests.integration.api import accidents, forced_retry_helpers, programs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.forced_retry_helpers import deliver
@@ -29,7 +29,7 @@ def test_failed_call_runs_again_from_the_jobs_page(admin_client, fail):
         True,
         False,
     )
-    assert "exception handler called a step" in run_action(admin_client, "retry", handle.id)[-1]
+    assert "An exception handler called step" in page_text(act(admin_client, "retry", query="state=failed"))
     page = act(admin_client, "rerun", ids=[handle.id])
     assert "handler called do#2" in page_text(page)
     assert confirm(admin_client, "rerun", page)[-1] == "1 job was retried."
@@ -51,7 +51,7 @@ def test_handler_with_a_child_job_offers_a_fork(admin_client):
     )
     text = read_page(admin_client, handle.id)
     assert ("Fork it from fail_once#2" in text, "Run the failed call again" in text) == (True, False)
-    assert "skipped" in run_action(admin_client, "rerun", handle.id)[-1]
+    assert not act(admin_client, "rerun", ids=handle.id).context["can_start"]
     assert act(admin_client, "fork", ids=[handle.id]).context["form"].initial["step"] == "fail_once#2"
     handle.erase_payload()
     assert "was erased" in read_page(admin_client, handle.id)

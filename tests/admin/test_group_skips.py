@@ -169,7 +169,10 @@ def test_ids_and_the_own_page_resume_such_jobs(admin_client, action, way):
 
 def test_one_ticked_row_is_a_selection_and_one_job_through_mcp_is_not(admin_client):
     orphan = stop("retry", parent_id=start_order(is_undone=True))
-    assert "1 job was skipped" in from_list(admin_client, "retry", _selected_action=[orphan])
+    menu = {"action": "retry", "_selected_action": [orphan]}
+    assert "1 job will be skipped" in page_text(
+        admin_client.post(reverse("admin:belay_job_changelist"), menu)
+    )
     assert json.loads(through_mcp([orphan]))["jobs"][0]["done"]
 
 
@@ -180,10 +183,11 @@ def test_admin_names_the_handler_steps_that_it_skips(admin_client):
     page = act(admin_client, "unfreeze", query="state=mismatched")
     assert "<status>" not in page.content.decode()
     text = " ".join(html.unescape(page_text(page)).split())
-    assert "2 jobs may have been undone, because an exception handler called step set <status>" in text
-    assert f"are due or have started: {orphan}" in text
-    confirm(admin_client, "unfreeze", page)
-    assert set(states(*ids, orphan)) == {"paused"}
+    assert (
+        f"2 jobs will be skipped: {ids[0]}, {ids[1]}. An exception handler called step “set <status>”" in text
+    )
+    assert f"skipped: {orphan}. An ancestor’s compensations are due" in text
+    assert not page.context["can_start"]
 
 
 def test_command_previews_the_skips_and_gives_the_ids_for_each_step():

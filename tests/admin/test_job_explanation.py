@@ -172,7 +172,8 @@ def test_run_now_is_offered_and_performed_only_if_it_ends_the_wait(admin_client,
     assert any("Run now" in labels for labels in buttons(admin_client, job_id)) == (
         wait in ("snooze", "backoff")
     )
-    run_action(admin_client, "run_now", job_id)
+    if act(admin_client, "run_now", ids=job_id).context["can_start"]:
+        assert run_action(admin_client, "run_now", job_id) == ["1 job is due now."]
     assert (client.get_row(job_id).ready_at != due) == (wait in ("snooze", "backoff"))
 
 

@@ -76,7 +76,7 @@ def test_erased_job_is_not_retried(admin_client: Client, viewer: Client) -> None
     assert "cannot run again" in page_text(job_page(viewer, erased))
     assert run_action(admin_client, "retry", erased, intact) == [
         "1 job was retried.",
-        f"1 job was skipped because its payload was erased: {erased}.",
+        f"1 job was skipped: {erased}. The payload was erased.",
     ]
     assert client.get(erased).state == "failed"
 

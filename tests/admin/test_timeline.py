@@ -8,8 +8,7 @@ import pytest
 from django import forms
 from django.urls import reverse
 
-from django_belay import Chunk, Workflow, approvals, client, job, queues, step
-from django_belay.admin.actions import repair
+from django_belay import Chunk, Workflow, _actions, approvals, client, job, queues, step
 from django_belay.admin.detail import queries
 from django_belay.storage.base import ClaimRound, Demand
 from django_belay.testing import drain
@@ -103,8 +102,10 @@ def test_approval_is_not_repeated_across_pages(admin_client, admin_user, monkeyp
 def test_retry_precedes_the_run_that_it_caused(admin_client, monkeypatch):
     job_id = flaky.enqueue().id
     drain(raise_failures=False)
-    retry_now = repair.retry_now
-    monkeypatch.setattr(repair, "retry_now", lambda *args: (retry_now(*args), drain())[0])  # A fast worker.
+    execute = _actions.execute
+    monkeypatch.setattr(
+        _actions, "execute", lambda *args: (list(execute(*args)), drain())[0]
+    )  # A fast worker.
     run_action(admin_client, "retry", job_id)
     assert in_order(
         read_timeline(admin_client, job_id), "Attempt 1 failed", "Retried.", "Step pay", "Succeeded"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from django.contrib.sessions.models import Session
 
-from django_belay import client, queues, schedules
+from django_belay import _actions, client, queues, schedules
 from django_belay.admin.actions import progress
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.contract.outcome import Failed
@@ -88,14 +88,14 @@ def test_retry_from_job_page(tab: AdminTab, failed_ids: list[int]) -> None:
 def test_logout_interrupts_action(
     tab: AdminTab, failed_ids: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    action = ACTIONS["retry"]
+    execute = _actions.execute
 
-    def sign_out(ids: Any, data: Any) -> Any:
+    def sign_out(request: Any, ids: Any, group: Any) -> Any:
         if failed_ids[2] in ids:
             Session.objects.all().delete()
-        return action.perform(ids, data)
+        return execute(request, ids, group)
 
-    monkeypatch.setitem(ACTIONS, "retry", replace(action, perform=sign_out))  # type: ignore[arg-type]
+    monkeypatch.setattr(_actions, "execute", sign_out)
     page = select_all(tab, "retry")
     page.get_by_role("button", name="Retry").click()
     page.get_by_text("The action was interrupted.").wait_for()

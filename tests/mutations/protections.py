@@ -624,9 +624,9 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "groups: a selection in the admin",
-        "admin/actions/progress.py",
-        "if action.resumes and run.is_group:",
-        "if False:",
+        "admin/actions/definitions.py",
+        "self.build(params), run.is_group,",
+        "self.build(params), False,",
         "tests/admin/test_group_skips.py::test_group_skips_and_reports_the_jobs_that_may_have_been_undone[retry-failures page]",
     ),
     Protection(

@@ -138,7 +138,8 @@ def test_no_page_waits_for_an_absent_owner(site, is_dedicated):
         ("/admin/belay/queue/", 503, reason),
         ("/admin/belay/cron/nightly/change/", 503, reason),
         ("replay", 503, reason),
-        ("freeze", 200, "was not sent"),
+        ("freeze", 503, reason),
+        ("steer", 200, "was not sent"),
         ("/admin/belay/job/1/change/", 503, reason),  # The job may be missing only from the index.
         ("approve", 200, "Approved request"),
         ("status", 200, "awaiting"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from django import forms
@@ -10,12 +9,12 @@ from django.utils.translation import gettext as _
 
 from django_belay._api import divergences
 from django_belay.admin.formatting import HTML
+from django_belay.admin.job_query import IdRange
 from django_belay.models import Job
 from django_belay.records import acceptance
-from django_belay.storage.base import Controlled
 
 from .forms import ActionParams
-from .group_skips import ResumeForm
+from .repair import ResumeForm
 
 
 class AcceptDivergenceForm(ResumeForm):
@@ -25,7 +24,7 @@ class AcceptDivergenceForm(ResumeForm):
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
-        job = Job.objects.filter(pk__in=self.selected.ids).only("state", "errors").first()
+        job = Job.objects.filter(pk__in=self.jobs.scan(IdRange(), 1).ids).only("state", "errors").first()
         if job is None or acceptance.find_refusal(job):
             self.refusal = _(
                 "This job has no divergence that can be accepted. Its page shows how to finish it."
@@ -33,11 +32,8 @@ class AcceptDivergenceForm(ResumeForm):
             return
         difference = acceptance.find_divergence(job) or ""
         self.fields["seen"].initial = acceptance.name_record(difference)
-        self.warnings.insert(0, HTML.text(difference))
+        self.warnings = [HTML.text(difference)]
 
 
-def accept(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
-    [job_id] = ids
-    result = divergences.accept(job_id, seen=params["seen"])
-    assert isinstance(result, Controlled)  # Actions run outside a transaction.
-    return [result]
+def accept(job_id: int, params: ActionParams) -> object:
+    return divergences.accept(job_id, seen=params["seen"], confirm=params["confirm"])

@@ -1,12 +1,11 @@
-"""The actions that run a job early or again: run now, retry, and retry with a higher budget."""
+"""The forms of the actions that run a job early or again: run now, unfreeze and the retries."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from django import forms
 from django.http import Http404
@@ -18,43 +17,42 @@ from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.formatting import HTML, format_dollars, format_tokens
 from django_belay.admin.job_query import IdRange, JobListQuerySet
-from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
+from django_belay.db import require_owner
 from django_belay.exceptions import BelayError, JobNotFound
 from django_belay.explanation.advice import Advice
 from django_belay.explanation.facts import JobFacts, get_running_storage, is_over_budget
 from django_belay.explanation.handled_errors import explain, read_handled_error, read_steps
 from django_belay.explanation.suggestions import advise, suggest_limit
-from django_belay.explanation.timers import would_wait_again
-from django_belay.failures import (
-    find_cancelled_dependents,
-    find_workflows,
-    report_cancelled_again,
-    retry_now,
-    retry_with_children,
-)
 from django_belay.models import Job
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.final_work import list_withdrawn
-from django_belay.storage.base import Controlled
-from django_belay.workflows._handle import find_doomed_dependents
 
-from .forms import MAX_LISTED_NAMES, ActionForm, ActionParams
-from .group_skips import ResumeForm
-
-#: Maximum number of workflows that the confirmation page searches for cancelled dependents.
-MAX_WORKFLOWS: Final = 20
+from .forms import ActionForm, ActionParams
 
 
 class RunNowForm(ActionForm):
-    def clean(self) -> dict[str, Any]:
-        return {"can_answer": can_answer(self.request)}
+    """A form that refuses to decide a pending approval, by making it time out, for a user who may not answer it."""
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        self.refusal = ""
+        if not (self.is_group or can_answer(self.request)):  # A group skips every waiting job.
+            require_owner()
+            if any(map(approvals.pending, self.jobs.scan(IdRange(), 1).ids)):
+                self.refusal = gettext(
+                    "Making an approval request time out requires permission to answer approvals."
+                )
+
+    def clean(self) -> None:
+        if self.refusal:
+            raise forms.ValidationError(self.refusal)
 
 
-def _read_advice(ids: Sequence[int]) -> Advice:
+def read_advice(ids: Sequence[int]) -> Advice:
     """Return the advice about the selected job, or none if there are several."""
     if len(ids) == 1:
         with suppress(BelayError):  # The job is gone, or the journal has no owner.
@@ -62,35 +60,23 @@ def _read_advice(ids: Sequence[int]) -> Advice:
     return Advice()
 
 
-class RetryForm(ResumeForm):
-    """A form that offers to retry the jobs' cancelled dependents and a single job's children, if there are any."""
+class ResumeForm(ActionForm):
+    """A form for jobs that continue their work. ``Preview`` removes the checkboxes that would add nothing."""
 
+    confirm = forms.BooleanField(
+        label=_("Repeat the calls that have no result"),
+        help_text=_(
+            "Select this only if you have checked them with the service. Otherwise their jobs are skipped."
+        ),
+        required=False,
+    )
+
+
+class RetryForm(ResumeForm):
     dependents = forms.BooleanField(label=_("Also retry dependents"), required=False, initial=True)
     children = forms.BooleanField(
         label=_("Also retry failed and cancelled child jobs"), required=False, initial=True
     )
-
-    def __init__(self, data: Any = None, **options: Any) -> None:
-        super().__init__(data, **options)
-        selected = self.selected
-        if not any(one.with_children for one in _read_advice(selected.ids).suggestions):
-            del self.fields["children"]
-        workflow_ids = [] if selected.has_more else find_workflows(selected.ids)
-        names = [
-            sanitize(row.wf_name)
-            for workflow_id in workflow_ids[:MAX_WORKFLOWS]
-            for row in find_doomed_dependents(workflow_id, selected.ids)
-        ]
-        if not (names or selected.has_more or len(workflow_ids) > MAX_WORKFLOWS):
-            del self.fields["dependents"]
-            return
-        text = gettext(
-            "Workflow jobs that were cancelled because these jobs did not succeed stay cancelled unless you "
-            "retry them too."
-        )
-        if listed := ", ".join(list(dict.fromkeys(names))[:MAX_LISTED_NAMES]):
-            text += " " + gettext("They include: %(names)s.") % {"names": listed}
-        self.fields["dependents"].help_text = text
 
 
 class BudgetForm(ActionForm):
@@ -166,35 +152,14 @@ class RetryCompensatedForm(RetryBudgetForm):
 
 
 def to_budget(params: ActionParams) -> Budget | None:
-    budget = Budget(usd=params.get("usd"), tokens=params.get("tokens"))
+    tokens = params.get("tokens")
+    budget = Budget(usd=params.get("usd"), tokens=None if tokens is None else int(tokens))
     return None if budget == Budget() else budget
 
 
-def run_now(job_id: int, params: ActionParams) -> object:
-    """Make a job due. That would decide a pending approval, by making it time out."""
-    if not params.get("can_answer") and approvals.pending(job_id):
-        reason = gettext("Making an approval request time out requires permission to answer approvals.")
-        return Controlled(job_id=job_id, state=None, reason=reason)
-    job = Job.objects.filter(pk=job_id).only("state", "ready_at", "started_at", "await_name").first()
-    if job is not None and would_wait_again(job):
-        reason = gettext("A sleep and a wait for child jobs cannot be skipped.")
-        return Controlled(job_id=job_id, state=None, reason=reason)
-    return client.reschedule(job_id, timedelta(0))
-
-
-def retry(
-    ids: Sequence[int], params: ActionParams, *, force: bool = False, after_compensations: bool = False
-) -> list[Controlled]:
-    """Retry the jobs and, if requested, their children and the dependents that were cancelled because of them."""
-    action = Retry.with_budget(to_budget(params), force=force, after_compensations=after_compensations)
-    if params.get("children"):
-        results = [result for job_id in ids for result in retry_with_children(action, job_id)]
-    else:
-        results = retry_now(action, ids)
-    if params.get("dependents"):
-        dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
-        results += retry_now(Retry(), [row.id for row in dependents])
-    return list(map(report_cancelled_again, results))
+def to_retry(params: ActionParams, *, after_compensations: bool = False) -> Retry:
+    confirm = params.get("confirm", False)
+    return Retry.with_budget(to_budget(params), after_compensations=after_compensations, confirm=confirm)
 
 
 def describe_handler(jobs: JobListQuerySet) -> str:
@@ -208,7 +173,7 @@ def describe_handler(jobs: JobListQuerySet) -> str:
 
 
 def describe_advice(jobs: JobListQuerySet) -> str:
-    return HTML.join(" ", _read_advice(jobs.scan(IdRange(), 2).ids).sentences)
+    return HTML.join(" ", read_advice(jobs.scan(IdRange(), 2).ids).sentences)
 
 
 def describe_retry(params: ActionParams) -> str:

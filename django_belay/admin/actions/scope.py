@@ -6,19 +6,17 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Final
 
-from django.db.models import Count, Min, Q
+from django.db.models import Count, Q
 
 from django_belay import conf
-from django_belay._api.timezones import to_utc
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import STATES
 from django_belay.models import Job
 
 from .definitions import Action
-from .progress import ActionRun
+from .runs import ActionRun
 
 #: Counting stops at these numbers of jobs to change and jobs to skip.
 MAX_COUNTED: Final = 100_000
@@ -27,7 +25,7 @@ MAX_COUNTED_SKIPS: Final = 10_000
 MAX_COUNTED_IN_GROUPS: Final = 2_000
 #: Time limit for each count, which matters for unindexed filters.
 COUNT_TIMEOUT_S: Final = 1.0
-#: Selections up to this size are pinned by ID, so jobs that match the query later are not affected.
+#: Unplanned selections up to this size are pinned by ID, so jobs that match the query later are not affected.
 MAX_PINNED_IDS: Final = 1_000
 #: Number of jobs counted per query.
 BATCH_SIZE: Final = 10_000
@@ -42,14 +40,12 @@ class StateCounts:
         newest: The IDs of the newest counted jobs, in descending order.
         has_more: Whether counting stopped early.
         oldest: The ID at which counting stopped.
-        since: When the first of the counted jobs was enqueued.
     """
 
     by_state: Mapping[str, int]
     newest: Sequence[int]
     has_more: bool
     oldest: int
-    since: datetime | None = None
 
     @property
     def total(self) -> int:
@@ -105,7 +101,6 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
     deadline = time.monotonic() + COUNT_TIMEOUT_S
     counts: Counter[str] = Counter()
     newest: Sequence[int] = ()
-    enqueued: list[datetime] = []
     before, has_more = run.max_id + 1, True
     while has_more and counts.total() < limit and time.monotonic() < deadline:
         # Most candidates for a large failure group belong to it, so a short first scan is often enough.
@@ -113,9 +108,7 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
         result = jobs.scan(IdRange(before=before), min(BATCH_SIZE, limit), examine=examine)
         newest = [*newest, *result.ids[: BATCH_SIZE - len(newest)]]
         rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state")
-        for state, count, since in rows.annotate(Count("pk"), Min("inserted_at")):
-            counts[state] += count
-            enqueued.append(to_utc(since))
+        counts.update(dict(rows.annotate(Count("pk"))))
         has_more = result.has_more or result.end is not None
         before = result.ids[-1] if result.has_more else result.end or before
     order = [*STATES, *sorted(counts.keys() - set(STATES))]
@@ -124,5 +117,4 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
         newest=newest,
         has_more=has_more,
         oldest=before,
-        since=min(enqueued, default=None),
     )

@@ -24,7 +24,7 @@ from django_belay.queries.last_error import FailureKey, LastError
 from django_belay.queries.retrying import current_errors
 
 from .definitions import ACTIONS
-from .progress import ActionRun
+from .runs import ActionRun
 
 #: The number of groups that the failures page shows, and that an action accepts.
 MAX_GROUPS: Final = 50

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -16,112 +16,38 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.core.signing import BadSignature
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext, ngettext_lazy
+from django.utils.translation import ngettext
 
 from django_belay import conf
+from django_belay._actions import Item
 from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import get_error_message
-from django_belay.admin.formatting import HTML, state_badge
+from django_belay.admin.formatting import state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
-from django_belay.contract.state import State
+from django_belay.contract.state import STATES
 from django_belay.db import require_owner
 from django_belay.exceptions import BelayError
-from django_belay.explanation.old_keys import KEY_LIFETIME, describe_old_calls, find_old_calls
 from django_belay.explanation.states import with_display_state
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job, JobState
+from django_belay.models import Job
 
 from . import scope, selection
 from .definitions import ACTIONS, Action, Text
 from .forms import MAX_SCANNED_JOBS, ActionForm
-from .progress import ActionRun, SkippedJobs, advance
+from .preview import MAX_PLANNED, Preview
+from .progress import advance
+from .runs import ActionRun
+from .skips import SkippedJobs
 
 if TYPE_CHECKING:
     from django_belay.admin.job import JobAdmin
 
 #: Maximum number of jobs listed on the confirmation page.
 MAX_LISTED_JOBS = 10
-
-_SKIP_MESSAGES = {
-    "key_held": ngettext_lazy(
-        "%(count)s job was skipped because another job holds its unique key: %(ids)s.",
-        "%(count)s jobs were skipped because other jobs hold their unique keys: %(ids)s.",
-        "count",
-    ),
-    "undone": ngettext_lazy(
-        "%(count)s job was skipped because its work may have been undone: %(ids)s. Its page shows how to finish it.",
-        "%(count)s jobs were skipped because their work may have been undone: %(ids)s. Each job’s page shows how to finish it.",
-        "count",
-    ),
-    "handled": ngettext_lazy(
-        "%(count)s job was skipped because its exception handler called a step: %(ids)s. Its page shows how to finish it.",
-        "%(count)s jobs were skipped because their exception handlers called steps: %(ids)s. Each job’s page shows "
-        "how to finish it.",
-        "count",
-    ),
-    "ancestor_undone": ngettext_lazy(
-        "%(count)s job was skipped because an ancestor’s compensations are due or have started: %(ids)s. "
-        "If it is independent, resume it from its own page.",
-        "%(count)s jobs were skipped because an ancestor’s compensations are due or have started: %(ids)s. "
-        "If one is independent, resume it from its own page.",
-        "count",
-    ),
-    "handler_step": ngettext_lazy(
-        "%(count)s job was skipped because an exception handler called step “%(step)s”: %(ids)s.",
-        "%(count)s jobs were skipped because an exception handler called step “%(step)s”: %(ids)s.",
-        "count",
-    ),
-    "not_found": ngettext_lazy(
-        "%(count)s job was skipped because it no longer exists.",
-        "%(count)s jobs were skipped because they no longer exist.",
-        "count",
-    ),
-    "dependency_failed": ngettext_lazy(
-        "%(count)s job was cancelled again because a dependency failed or was cancelled: %(ids)s.",
-        "%(count)s jobs were cancelled again because a dependency failed or was cancelled: %(ids)s.",
-        "count",
-    ),
-    "erased": ngettext_lazy(
-        "%(count)s job was skipped because its payload was erased: %(ids)s.",
-        "%(count)s jobs were skipped because their payloads were erased: %(ids)s.",
-        "count",
-    ),
-    "unconfirmed": ngettext_lazy(
-        "%(count)s job was skipped because a call has had no result for over a day: %(ids)s.",
-        "%(count)s jobs were skipped because calls have had no result for over a day: %(ids)s.",
-        "count",
-    ),
-    "no_signal": ngettext_lazy(
-        "%(count)s job was skipped because it has no such signal.",
-        "%(count)s jobs were skipped because they have no such signal.",
-        "count",
-    ),
-    "replay_diverged": ngettext_lazy(
-        "%(count)s job diverged from its step history: %(ids)s. Replay it from its own page for details.",
-        "%(count)s jobs diverged from their step history: %(ids)s. Replay a job from its own page for "
-        "details.",
-        "count",
-    ),
-    "state_changed": ngettext_lazy(
-        "%(count)s job was skipped because its state changed in the meantime.",
-        "%(count)s jobs were skipped because their state changed in the meantime.",
-        "count",
-    ),
-    "wrong_state": ngettext_lazy(
-        "%(count)s job was skipped because its state is “%(state)s”.",
-        "%(count)s jobs were skipped because their state is “%(state)s”.",
-        "count",
-    ),
-    "other": ngettext_lazy(
-        "%(count)s job was skipped: %(reason)s (%(ids)s).",
-        "%(count)s jobs were skipped: %(reason)s (%(ids)s).",
-        "count",
-    ),
-}
 
 
 def confirm_selected(model_admin: JobAdmin, request: HttpRequest, name: str) -> HttpResponse:
@@ -157,7 +83,8 @@ def action_view(model_admin: JobAdmin, request: HttpRequest, name: str) -> HttpR
     if action.is_single and len(ids or ()) != 1:
         raise BadRequest("This action takes exactly one job ID.")
     run = scope.create_run(action, ids=ids, query=query, back=back)
-    return model_admin.confirm(request, action, replace(run, groups=groups))
+    filters = QueryDict(request.POST.get("from_query", "")).get("_changelist_filters", "")
+    return model_admin.confirm(request, action, replace(run, groups=groups, filters=filters))
 
 
 def confirm(
@@ -167,39 +94,63 @@ def confirm(
     run: ActionRun,
     form: ActionForm | None = None,
 ) -> HttpResponse:
-    """Display the confirmation page, with the job count and the action's effect for each state."""
+    """Display the confirmation page, with the jobs that the action will change and those that it will skip."""
     jobs = _selected_jobs(model_admin, request, run)
-    to_change = scope.to_change(action, jobs)
+    # The plan decides about jobs that were selected by ID. A failure group has only jobs in the right states.
+    is_whole = bool(run.groups) or (run.ids is not None and action.perform is None)
+    to_change = jobs if is_whole and not run.groups else scope.to_change(action, jobs)
     limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
-    changed = scope.count_by_state(to_change, run, limit=limit)
-    # A group holds only jobs that the action applies to.
-    to_skip = scope.select_by_ids([]) if run.groups else scope.to_skip(action, jobs)
-    skipped = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
-    is_truncated = changed.has_more and jobs.requires_scan and not run.groups
+    found = scope.count_by_state(to_change, run, limit=limit)
+    to_skip = scope.select_by_ids([]) if is_whole else scope.to_skip(action, jobs)
+    unsuited = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
+    is_truncated = found.has_more and jobs.requires_scan and not run.groups
     # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
-    run.cursor = changed.oldest - 1 if is_truncated else 0
-    changed = replace(changed, has_more=changed.has_more and not is_truncated)
-    run.total, run.has_more, run.skipped = changed.total, changed.has_more, []
-    can_pin = run.ids is None and not changed.has_more and changed.total <= scope.MAX_PINNED_IDS
-    run.pinned_ids = list(changed.newest) if can_pin else None
-    for state, count in skipped.by_state.items():
-        run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
+    run.cursor = found.oldest - 1 if is_truncated else 0
+    run.total, run.has_more = found.total, found.has_more and not is_truncated
+    run.skipped = [
+        SkippedJobs(code="wrong_state", detail=state, count=count, has_more=unsuited.has_more)
+        for state, count in unsuited.by_state.items()
+    ]
+    ids = found.newest[: MAX_PLANNED if action.build else scope.MAX_PINNED_IDS]
+    is_partial = run.has_more or len(ids) < run.total
+    run.pinned_ids = None if is_partial else list(ids)
     if run.groups:  # The form reads only the newest jobs, so it need not search for them again.
-        to_change = scope.select_by_ids(changed.newest[: MAX_SCANNED_JOBS + 1])
+        to_change = scope.select_by_ids(found.newest[: MAX_SCANNED_JOBS + 1])
+    form = form or action.form(request=request, jobs=to_change, is_group=run.is_group)
+    count, by_state = DisplayCount(run.total, has_more=run.has_more), found.by_state
+    has_more, skipped, warnings = run.has_more, list(run.skipped), list(getattr(form, "warnings", ()))
+    if action.build:
+        preview = Preview(action, run, form, ids, is_partial=is_partial)
+        count, by_state, has_more = (
+            DisplayCount(preview.count, has_more=is_partial),
+            preview.by_state,
+            is_partial,
+        )
+        skipped, warnings = skipped + preview.skipped, warnings + preview.warnings
+        if is_partial:
+            text = _(
+                "The action applies to %(total)s jobs, but this page describes only the newest %(count)s. Each of "
+                "the others is checked when its turn comes, and may be skipped."
+            )
+            total = DisplayCount(run.total, has_more=run.has_more)
+            warnings.insert(0, text % {"total": total, "count": format_number(len(ids))})
+        else:
+            preview.pin()
     context: dict[str, Any] = {
-        "title": _title(action, run),
+        "title": action.title % {"count": count},
         "action": action,
-        "form": form or action.form(request=request, jobs=to_change, is_group=run.is_group),
+        "form": form,
         "run": run.to_token(request.user.pk),
-        "can_start": run.total or run.has_more,
-        "searched_from": changed.oldest if is_truncated else None,
+        "can_start": bool(by_state) or has_more,
+        "searched_from": found.oldest if is_truncated else None,
         "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
-        "key_warning": _warn_about_keys(changed) if action.resumes else "",
-        "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
-        "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
+        "warnings": warnings,
+        "skipped": [one.describe(is_planned=True) for one in skipped if one.code != "wrong_state"],
+        "effects": list(_effect_rows(action, by_state, skipped, has_more=has_more)),
+        "heading": _("Selected jobs") if found.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
         "criteria": _describe_selection(model_admin, request, run),
         "is_grouped": bool(run.groups),
-        "preview": list(_preview_rows(request, changed.newest[:MAX_LISTED_JOBS])),
+        "preview": list(_preview_rows(request, found.newest[:MAX_LISTED_JOBS])),
         "back": _return_url(run),
     }
     return model_admin.render_page(request, "confirm", **context)
@@ -213,23 +164,25 @@ def _continue_run(model_admin: JobAdmin, request: HttpRequest, action: Action) -
         return HttpResponseRedirect(page_url("job_changelist"))
     if run.action != action.name:
         raise PermissionDenied
-    selected = (
-        _selected_jobs(model_admin, request, run)
-        if run.pinned_ids is None
-        else scope.select_by_ids(run.pinned_ids)
-    )
-    jobs = scope.to_change(action, selected)
+    if run.pinned_ids is None:
+        jobs = scope.to_change(action, _selected_jobs(model_admin, request, run))
+    else:
+        jobs = scope.select_by_ids(run.pinned_ids)
+        jobs = scope.to_change(action, jobs) if action.build is None else jobs
     if run.params is None:
         form = action.form(request.POST, request=request, jobs=jobs, is_group=run.is_group)
+        if run.needs_confirmation:
+            form.fields["confirm"].required = True
         if not form.is_valid():
             return model_admin.confirm(request, action, run, form)
-        run.params = {"confirm": False, **form.cleaned_data}
+        run.start(dict(form.cleaned_data))
+    run = run.catch_up(request.session, request.user.pk)
     if action.page is not None and run.ids is not None and len(run.ids) == 1:
         return _render_result(model_admin, request, action, run)
     problem = ""
     try:
         require_owner()  # Otherwise the outbox would apply the action without a result to report or log.
-        has_remaining = advance(run, action, jobs, partial(_log, request, action, run, conf.clock().now()))
+        has_remaining = advance(run, action, jobs, partial(_save, request, action, run, conf.clock().now()))
     except BelayError as error:
         has_remaining, problem = True, str(error)
     if has_remaining:
@@ -245,7 +198,7 @@ def _render_result(
     assert run.ids is not None
     require_owner()  # A subprocess would wait for one.
     result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
-    _log(request, action, run, conf.clock().now(), [Job(pk=run.ids[0])])
+    _log(request, run.ids, lambda: action.log_message({}), conf.clock().now())
     return model_admin.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
 
 
@@ -253,12 +206,12 @@ def _render_progress(
     model_admin: JobAdmin, request: HttpRequest, action: Action, run: ActionRun, problem: str
 ) -> HttpResponse:
     context: dict[str, Any] = {
-        "title": _title(action, run),
+        "title": action.title % {"count": DisplayCount(run.total, has_more=run.has_more)},
         "action": action,
         "run": run.to_token(request.user.pk),
         "progress": _progress_message(run),
         "processed": run.processed,
-        "total": None if run.has_more or run.tree_stack else max(run.total, run.processed),
+        "total": None if run.has_more else max(run.total, run.processed),
         "results": _build_messages(run, action),
         "problem": problem,
         "back": _return_url(run),
@@ -267,8 +220,9 @@ def _render_progress(
 
 
 def _report(model_admin: JobAdmin, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
-    if not run.has_more and run.processed < run.total:
-        run.skip("state_changed", count=run.total - run.processed)
+    # Unless they are pinned, selected descendants stop matching when their ancestor is processed.
+    if not run.has_more and run.processed < run.total and (run.pinned_ids or not action.recursive):
+        run.skipped.append(SkippedJobs(code="state_changed", count=run.total - run.processed))
     with suppress(BelayError):  # The action succeeded even if the index is behind.
         wait_for_index()
     summary, *skipped = _build_messages(run, action)
@@ -304,21 +258,6 @@ def _describe_selection(model_admin: JobAdmin, request: HttpRequest, run: Action
     return list(filters) or [_("No filter is set, so every job is selected.")]
 
 
-def _warn_about_keys(counts: scope.StateCounts) -> str:
-    """Name the jobs' unanswered calls that have old idempotency keys, and say if some jobs were not examined."""
-    now = conf.clock().now()
-    has_old_jobs = counts.since is not None and now - counts.since > KEY_LIFETIME
-    found = find_old_calls(Job.objects.all(), counts.newest if has_old_jobs else (), now, children=True)
-    sentences = [describe_old_calls(found, HTML)]
-    if counts.has_more or (has_old_jobs and counts.total > len(counts.newest)):
-        text = _(
-            "Only the newest {count} jobs were examined for calls without a result. If an older job made such a call "
-            "more than a day ago, check with the service first."
-        )
-        sentences.append(HTML.format(text, count=format_number(len(counts.newest))))
-    return HTML.join(" ", filter(None, sentences))
-
-
 def _preview_rows(request: HttpRequest, ids: Sequence[int]) -> Iterator[tuple[int, str, str, str]]:
     """Yield each job's ID, name, state badge and, if the user may view it, last error."""
     errors = selection.load_last_errors(ids) if has_perm(request, "view_job_payload") else {}
@@ -342,38 +281,31 @@ def _origin_url(data: QueryDict) -> str:
 
 def _return_url(run: ActionRun) -> str:
     """Return the URL of the job that the action created, or of the page from which it was started."""
-    if created := (run.params or {}).get("created"):
-        return page_url("job_change", created)
-    if run.back:
-        return run.back
-    if run.query is not None:
-        return page_url("job_changelist") + (f"?{run.query}" if run.query else "")
-    assert run.ids
-    if len(run.ids) == 1:
-        return page_url("job_change", *run.ids)
-    return page_url("job_changelist")
+    if run.created or not (run.back or run.is_group):
+        assert run.ids
+        return page_url("job_change", run.created or run.ids[0], _changelist_filters=run.filters or None)
+    return run.back or page_url("job_changelist") + (f"?{run.query}" if run.query else "")
 
 
-def _title(action: Action, run: ActionRun) -> str:
-    return str(action.title % {"count": DisplayCount(run.total, has_more=run.has_more)})
-
-
-def _effect_rows(counts: scope.StateCounts, effects: Mapping[State, Text]) -> Iterator[tuple[str, str, Text]]:
+def _effect_rows(
+    action: Action, by_state: Mapping[str, int], skipped: Sequence[SkippedJobs], *, has_more: bool
+) -> Iterator[tuple[str, DisplayCount, Text]]:
     """Yield a (state badge, count, effect) row for each state."""
-    default = _("Skipped. The action does not apply to this state.")
-    for state, count in counts.by_state.items():
-        effect = effects.get(state, default)  # type: ignore[call-overload]
-        yield state_badge(state), str(DisplayCount(count, has_more=counts.has_more)), effect
+    for state in filter(by_state.__contains__, STATES):
+        yield (
+            state_badge(state),
+            DisplayCount(by_state[state], has_more=has_more),
+            action.effects.get(state, ""),
+        )
+    for one in skipped:
+        if one.code == "wrong_state":
+            effect = action.effects.get(one.detail) if action.recursive else None  # type: ignore[call-overload]
+            effect = effect or _("Skipped. The action does not apply to this state.")
+            yield state_badge(one.detail), DisplayCount(one.count, has_more=one.has_more), effect
 
 
 def _progress_message(run: ActionRun) -> str:
     processed = DisplayCount(run.processed)
-    if run.tree_stack:
-        return ngettext(
-            "Processed %(processed)s job. Now processing descendants.",
-            "Processed %(processed)s jobs. Now processing descendants.",
-            run.processed,
-        ) % {"processed": processed}
     if run.has_more:
         return ngettext(
             "Processed %(processed)s job so far.", "Processed %(processed)s jobs so far.", run.processed
@@ -396,25 +328,18 @@ def _build_messages(run: ActionRun, action: Action) -> list[str]:
             run.requested,
         )
         changed.append(message % {"count": DisplayCount(run.requested)})
-    return [" ".join(changed), *map(_describe_skipped, run.skipped)]
+    return [" ".join(changed), *(one.describe() for one in run.skipped)]
 
 
-def _describe_skipped(skipped: SkippedJobs) -> str:
-    ids = ", ".join(map(str, skipped.ids))
-    return _SKIP_MESSAGES[skipped.code] % {
-        "count": DisplayCount(skipped.count, has_more=skipped.has_more),
-        "ids": ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids},
-        "step": sanitize(skipped.detail),
-        "reason": skipped.detail.removesuffix("."),
-        "state": dict(JobState.choices).get(skipped.detail, skipped.detail),
-    }
+def _save(request: HttpRequest, action: Action, run: ActionRun, at: datetime, changed: list[Item]) -> None:
+    """Add a batch's changes to the jobs' history, and keep the run's progress."""
+    done, requested = ([one.job_id for one in changed if one.requested == wanted] for wanted in (False, True))
+    _log(request, done, lambda: action.log_message(run.params or {}), at)
+    _log(request, requested, lambda: _("Cancellation requested."), at)
+    run.save(request.session, request.user.pk)
 
 
-def _log(request: HttpRequest, action: Action, run: ActionRun, at: datetime, done: list[Job]) -> None:
+def _log(request: HttpRequest, ids: Sequence[int], get_message: Callable[[], str], at: datetime) -> None:
     # The admin log needs each job's kind for str(job).
-    kinds = dict(
-        Job.objects.filter(pk__in=[job.pk for job in done if not job.kind]).values_list("pk", "kind")
-    )
-    for job in done:
-        job.kind = job.kind or kinds.get(job.pk, "")
-    log_changes(request, done, lambda: action.log_message(run.params or {}), at=at)
+    kinds = dict(Job.objects.filter(pk__in=ids).values_list("pk", "kind"))
+    log_changes(request, [Job(pk=pk, kind=kinds.get(pk, "")) for pk in ids], get_message, at=at)

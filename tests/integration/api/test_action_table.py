@@ -59,7 +59,7 @@ def test_admin_has_an_action(action: type[Action]) -> None:
     assert in_admin.permission == action.permission
     assert action.permission in dict(Job._meta.permissions)
     assert in_admin.effects.keys() - in_admin.conditions.keys() == action.states
-    assert_applies(action, lambda pk: list(in_admin.perform([pk], dict(FORM_DATA))))
+    assert (type(in_admin.build(FORM_DATA)), in_admin.perform) == (action, None)
 
 
 def test_mcp_offers_only_retry_and_cancel(action: type[Action]) -> None:

@@ -1,0 +1,158 @@
+"""The plan of an action, as its confirmation page shows it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from django.utils.translation import gettext, ngettext
+
+from django_belay import _actions, conf
+from django_belay._actions import Item
+from django_belay._api.formatting import DisplayCount, format_number
+from django_belay.admin.formatting import HTML
+from django_belay.admin.payload import sanitize
+from django_belay.db import require_owner
+from django_belay.explanation.group_skips import describe_risk
+from django_belay.explanation.old_keys import describe_old_calls, find_old_calls
+from django_belay.models import Job
+
+from .definitions import Action
+from .forms import MAX_LISTED_NAMES, ActionForm
+from .repair import read_advice
+from .runs import ActionRun
+from .skips import SkippedJobs, add_skip
+
+#: Only this many of the newest selected jobs are planned. Executing checks every job.
+MAX_PLANNED: Final = 5_000
+
+
+class Preview:
+    """What an action will do if its form is submitted unchanged. It removes the checkboxes that would add nothing.
+
+    Attributes:
+        count: The number of jobs for the title. Those that a checkbox adds are counted beside it.
+        by_state: The same jobs, by the state that decides the effect.
+        skipped: The jobs that will be skipped.
+        warnings: Sentences about what the action will cause.
+    """
+
+    def __init__(
+        self, action: Action, run: ActionRun, form: ActionForm, ids: Sequence[int], *, is_partial: bool
+    ) -> None:
+        require_owner()  # Do not wait for the journal to have one.
+        self.action, self.run, self.form, self.ids = action, run, form, sorted(ids)
+        self.params = {**form.initial, "dependents": "dependents" in form.fields}
+        self.warnings: list[str] = []
+        self._offer_children()
+        self.items = self._plan()
+        self._offer_confirmation(is_partial)
+        self._offer_dependents()
+        changed = [item for item in self.items if item.done and (item.is_selected or action.recursive)]
+        self.count = len(changed)
+        # Unless cancellation is only requested, a running job is one that waits in place.
+        self.by_state = Counter(
+            "awaiting" if item.state == "running" and not item.requested else str(item.state)
+            for item in changed
+        )
+        self.skipped: list[SkippedJobs] = []
+        for item in self.items:
+            if not item.done and (item.is_selected or item.code != "wrong_state"):
+                add_skip(self.skipped, item)
+        risks = [item.risk for item in changed if item.risk]
+        run.accepted = [risk.code for risk in risks]
+        self.warnings += [describe_risk(risk, HTML) for risk in risks]
+        self.warnings += self._describe_effects(changed)
+
+    def pin(self) -> None:
+        """Limit the run to the jobs that the page says may change, and count the others as skipped."""
+        self.run.pinned_ids = []
+        for item in (item for item in self.items if item.is_selected):
+            is_tree_root = self.action.recursive and item.code == "wrong_state"
+            if item.done or is_tree_root or item.job_id in self._confirmable:
+                self.run.pinned_ids.append(item.job_id)
+            else:
+                add_skip(self.run.skipped, item)
+        self.run.total = len(self.run.pinned_ids)
+
+    def _plan(self, **params: bool) -> list[Item]:
+        request = self.action.to_request({**self.params, **params}, self.run)
+        return list(_actions.plan(request, self.ids))
+
+    def _offer_children(self) -> None:
+        fields = self.form.fields
+        if "children" in fields and any(one.with_children for one in read_advice(self.ids).suggestions):
+            items = self._plan(children=True, confirm=True, dependents=False)
+            self.params["children"] = bool(_list_changed(items))
+            if count := sum(item.done and not item.is_selected for item in items):
+                text = ngettext(
+                    "This retries %(count)s more job.", "This retries %(count)s more jobs.", count
+                )
+                fields["children"].help_text = text % {"count": DisplayCount(count)}
+            elif not self.params["children"]:
+                self.warnings.append(gettext("A child job cannot be retried, so this job may fail again."))
+        if not self.params.get("children"):
+            fields.pop("children", None)
+
+    def _offer_confirmation(self, is_partial: bool) -> None:
+        """Name the old unanswered calls. A partial plan cannot name them all, so their jobs stay skipped."""
+        ids = [item.job_id for item in self.items if item.code == "unconfirmed"]
+        confirmed = self._plan(confirm=True) if ids and not is_partial else []
+        self._confirmable = set(_list_changed(confirmed))
+        self.run.needs_confirmation = bool(self._confirmable) and not _list_changed(self.items)
+        if ids:
+            found = find_old_calls(Job.objects.all(), ids, conf.clock().now(), children=True)
+            self.warnings.append(describe_old_calls(found, HTML))
+        if self.run.needs_confirmation:
+            self.items = confirmed
+        elif not self._confirmable:
+            self.form.fields.pop("confirm", None)
+
+    def _offer_dependents(self) -> None:
+        selected = {item.workflow_id for item in self.items if item.is_selected} - {None}
+        ids = [
+            one.job_id
+            for one in self.items
+            if one.done and not one.is_selected and one.workflow_id in selected
+        ]
+        fields = self.form.fields
+        if "dependents" not in fields or not (ids or len(self.ids) == MAX_PLANNED):
+            fields.pop("dependents", None)
+            return
+        text = gettext(
+            "Workflow jobs that were cancelled because these jobs did not succeed stay cancelled unless you "
+            "retry them too."
+        )
+        names = (
+            Job.objects.filter(pk__in=ids[:MAX_LISTED_NAMES]).order_by("pk").values_list("wf_name", flat=True)
+        )
+        if listed := ", ".join(map(sanitize, dict.fromkeys(names))):
+            more = ngettext("This retries %(count)s more job.", "This retries %(count)s more jobs.", len(ids))
+            text += " " + gettext("They include: %(names)s.") % {"names": listed}
+            text += " " + more % {"count": DisplayCount(len(ids))}
+        fields["dependents"].help_text = text
+
+    def _describe_effects(self, changed: Sequence[Item]) -> Iterator[str]:
+        if count := sum(not item.is_selected for item in changed):
+            yield ngettext(
+                "The selected jobs have %(count)s unfinished descendant.",
+                "The selected jobs have %(count)s unfinished descendants.",
+                count,
+            ) % {"count": format_number(count)}
+        if count := sum(item.undos for item in changed):
+            yield ngettext(
+                "%(count)s compensation will run, to undo completed work.",
+                "%(count)s compensations will run, to undo completed work.",
+                count,
+            ) % {"count": format_number(count)}
+        if count := sum(item.children for item in changed):
+            yield ngettext(
+                "%(count)s unfinished child job will continue. To stop it too, choose “Cancel with descendants”.",
+                "%(count)s unfinished child jobs will continue. To stop them too, choose “Cancel with descendants”.",
+                count,
+            ) % {"count": format_number(count)}
+
+
+def _list_changed(items: Sequence[Item]) -> list[int]:
+    return [item.job_id for item in items if item.done and item.is_selected]
