@@ -16,15 +16,17 @@ from django.test import Client
 from django.urls import reverse
 
 from django_belay import Batch, Cost, Workflow, conf, db, job, step
+from django_belay.admin.detail import queries, timeline
 from django_belay.engine.metrics.rollups import StoringRecorder
 from django_belay.engine.services import Services
 from django_belay.exceptions import LeaseLost
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.storage.base import NewStep
 from django_belay.testing import _drain, drain
 from django_belay.testing.clock import SimClock
 from django_belay.workflows import call
-from tests.admin.helpers import page_text
+from tests.admin.helpers import insert, page_text
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
@@ -271,6 +273,43 @@ def test_every_figure_matches_the_ledger(
     for name, count in ("campaign", 2), ("import", batch_size):
         text = page_text(get(admin_client, "job_change", Job.objects.get(workflow_id=name, state="held").pk))
         assert f"Waiting for {count:,} dependencies to finish." in text
+        assert (f"and {count - 20:,} more" in text) == (count > 20)
+
+
+def test_large_member_counts_only_its_own_dependencies(viewer: Client) -> None:
+    flow = Workflow(id="wide")
+    parts = [flow.add(f"part {number}", idle) for number in range(201)]
+    flow.add("publish", idle, deps=flow.add("merge", idle, deps=parts))
+    flow.enqueue()
+    text = page_text(get(viewer, "job_change", Job.objects.get(wf_name="merge").pk))
+    for expected in ("Waiting for 201 dependencies", "ready and 181 more", "] and 101 more"):
+        assert expected in text
+    assert "publish" not in text
+
+
+@pytest.mark.parametrize(
+    ("limit", "expected"),
+    [
+        (None, r"×5 [^$+]*\$0.50 · 35 tokens "),
+        (None, r"5 ready ×5 "),
+        (None, r"Signals ×5 "),
+        ("STEPS_PER_PAGE", r"×4\+ [^$]*\$0.40\+ · 28 tokens\+"),
+        ("MAX_JOBS", r"4\+ ready ×4\+"),
+        ("MAX_SIGNALS", r"Signals ×4\+"),
+    ],
+)
+def test_row_of_a_timeline_says_that_it_is_partial(
+    viewer: Client, monkeypatch: pytest.MonkeyPatch, limit: str | None, expected: str
+) -> None:
+    job_id, now = insert(), datetime.now(UTC)
+    for number in range(5):
+        paid = NewStep(name=f"pay {number}", value=b"null", usd_micros=100_000, tokens=7)
+        storage().put_step(job_id, paid, now=now)
+        storage().write_signal(f"job:{job_id}", f"news {number}", None, now=now)
+        insert(parent_id=job_id)
+    for module in (queries, timeline) if limit else ():
+        monkeypatch.setattr(module, str(limit), 4, raising=False)
+    assert re.search(expected, page_text(get(viewer, "job_change", job_id)))
 
 
 @job(kind="figures.crash", queue="shop", max_attempts=1)

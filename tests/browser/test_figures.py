@@ -90,3 +90,4 @@ def test_large_batch(tab: AdminTab) -> None:
     assert page.locator(".belay-nav [aria-current]").all_inner_texts() == ["Workflows"]
     row.get_by_role("link").click()
     page.get_by_text("Waiting for 1,200 dependencies").wait_for()
+    assert page.locator(".belay-chips li").last.inner_text() == "and 1,180 more"

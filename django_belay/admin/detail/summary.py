@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import DisplayCount, format_number
 from django_belay._api.privacy import mask_keys
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.formatting import (
@@ -148,11 +148,13 @@ def _children(job: Job, children: ChildSummary, urls: JobUrls) -> str:
     )
 
 
-def format_state_counts(counts: Mapping[str, int]) -> SafeString:
+def format_state_counts(counts: Mapping[str, int], *, has_more: bool = False) -> SafeString:
     """Render the number of jobs in each display state, most urgent state first."""
     states = sorted(counts, key=get_urgency)
     return format_html_join(
-        " ", "{} {}", ((format_number(counts[name]), state_badge(name)) for name in states)
+        " ",
+        "{} {}",
+        ((str(DisplayCount(counts[name], has_more=has_more)), state_badge(name)) for name in states),
     )
 
 
@@ -162,5 +164,8 @@ def get_columns(facts: JobFacts) -> Iterator[tuple[str, str]]:
     for column in Job._meta.concrete_fields:
         if column.name not in PAYLOADS:
             value = keys.get(column.name, getattr(facts.job, column.attname))
-            shown = value[:MAX_ARRAY_ITEMS] if isinstance(value, list) else value
+            shown = value
+            if isinstance(value, list) and len(value) > MAX_ARRAY_ITEMS:
+                more = _("and %(count)s more") % {"count": format_number(len(value) - MAX_ARRAY_ITEMS)}
+                shown = f"{value[:MAX_ARRAY_ITEMS]} {more}"
             yield column.name, "–" if value is None else sanitize(str(shown))

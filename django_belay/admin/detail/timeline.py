@@ -36,7 +36,16 @@ from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, SLEEP, STATE_SI
 from django_belay.records.step_history import unwrap
 
 from .messages import read_replies, read_unread
-from .queries import HistoryPage, get_request_id, read_event_values, read_step_values, signal_key
+from .queries import (
+    MAX_JOBS,
+    MAX_LOG_ENTRIES,
+    MAX_SIGNALS,
+    HistoryPage,
+    get_request_id,
+    read_event_values,
+    read_step_values,
+    signal_key,
+)
 from .step_display import (
     NO_VALUE,
     describe_internal_step,
@@ -129,11 +138,13 @@ class Timeline:
         def describe(row: list[Span]) -> TimelineEntry:
             entry = self._describe_folded(row) if len(row) > 1 else self._describe(row[0])
             usd, tokens = map(sum, zip(*map(_get_cost, row), strict=True))
+            more = "+" if len(row) > 1 and self._has_more(row[0].kind) else ""
             duration = format_duration(measure(row))
+            duration = duration and duration + more
             return replace(
                 entry,
                 duration=f"≈\xa0{duration}" if duration and any(one.is_estimate for one in row) else duration,
-                details=tuple(filter(None, (format_cost(usd), format_tokens(tokens)))),
+                details=tuple(text + more for text in (format_cost(usd), format_tokens(tokens)) if text),
                 bar=draw(row, start, end),
             )
 
@@ -226,14 +237,16 @@ class Timeline:
         return replace(entry, time=format_time(span.end and span.at, self.now))
 
     def _describe_folded(self, row: list[Span]) -> TimelineEntry:
-        kind, series = row[0].kind, row[0].series
+        kind, series, has_more = row[0].kind, row[0].series, self._has_more(row[0].kind)
         if (kind, series) == ("step", OTHER_STEPS):
             entry = TimelineEntry(text=_("Other steps"), tone="run")
         elif kind == "step":
             text, tone = describe_series(series, [span.source["name"] for span in row])
             entry = TimelineEntry(text=text, tone=tone)
         elif kind in ("child", "enqueued"):
-            counts = format_state_counts(Counter(span.source.display_state for span in row))
+            counts = format_state_counts(
+                Counter(span.source.display_state for span in row), has_more=has_more
+            )
             entry = replace(self._describe(row[0]), link=format_html("{} {}", format_name(series), counts))
         elif (kind, series) == ("error", "cancelled"):
             entry = self._describe(row[-1])
@@ -242,10 +255,20 @@ class Timeline:
         else:
             labels = {"error": _("Failed attempts"), "signal": _("Signals"), "action": _("Actions")}
             entry = TimelineEntry(text=labels[kind], tone="bad" if kind == "error" else "wait")
-        has_more_children = self.facts.children.total > len(self.history.children)
-        has_more = {"child": has_more_children, "event": self.history.older_events}
-        count = str(DisplayCount(len(row), has_more=has_more.get(kind, False)))
+        count = str(DisplayCount(len(row), has_more=has_more))
         return replace(entry, count=count, url=self._url(row=_get_key(row), p=None))
+
+    def _has_more(self, kind: str) -> bool:
+        """Return whether the page may lack some spans of a kind, which makes their totals lower bounds."""
+        history = self.history
+        is_at_limit = {
+            "child": self.facts.children.total > len(history.children),
+            "enqueued": isinstance(self.job.enqueued_ids, list) and len(self.job.enqueued_ids) >= MAX_JOBS,
+            "event": history.older_events or "events" in self.query,
+            "signal": len(history.signals) >= MAX_SIGNALS,
+            "action": len(history.actions) >= MAX_LOG_ENTRIES,
+        }
+        return bool(history.before or history.back or is_at_limit.get(kind))
 
     def _queued(self, _source: None) -> TimelineEntry:
         return TimelineEntry(key="queued", text=_("Queued"))

@@ -152,9 +152,7 @@ def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
         "badge": job_badge(job),
         "state_label": get_label(job.display_state),
         "status": status.get_messages(),
-        "dependencies": [
-            urls.job_link(member, member.wf_name or member.kind) for member in facts.pending_dependencies
-        ],
+        "dependencies": _list_dependencies(facts, urls),
         "cause": cause,
         "last_error": cause and cause.message,  # For templates that override the page.
         "progress": progress,
@@ -177,6 +175,14 @@ def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
         "follow_url": "" if back or job.is_finished else urls.job(job.pk, "job_progress", **query),
         "follow_s": REFRESH_S,
     }
+
+
+def _list_dependencies(facts: JobFacts, urls: JobUrls) -> list[str]:
+    """Return links to the most urgent of the dependencies that have not succeeded, and the number of the others."""
+    items: list[str] = [urls.job_link(one, one.wf_name or one.kind) for one in facts.pending_dependencies]
+    if more := len(facts.unmet_dependencies) - len(items):
+        items.append(_("and %(count)s more") % {"count": format_number(more)})
+    return items
 
 
 def _link_continuations(job: Any, urls: JobUrls) -> tuple[list[tuple[str, str]], int | None]:
