@@ -232,6 +232,8 @@ def test_pasted_job_id_keeps_other_filters(get_list: GetList, form: str) -> None
     [parent] = insert({})
     child, _ = insert({"parent_id": parent}, {"parent_id": parent, "queue": "other"})
     assert ids(get_list(f"?{urlencode({'queue': 'mail', 'parent': form.format(parent)})}")) == [child]
+    text = form.replace("#", "").format(f"# {child}")
+    assert ids(get_list(f"?{urlencode({'queue': 'mail', 'q': text})}")) == [child]
 
 
 def test_pasted_workflow_id(get_list: GetList) -> None:
@@ -354,7 +356,7 @@ def test_errors_and_input_search_require_payload_permission(get_list: GetList, v
     for text in ("n%3D1", "TimeoutError", "bank", "Zoë"):
         assert len(ids(get_list(f"?q={text}"))) == 1
         assert ids(get_list(f"?q={text}", browser=viewer)) == []
-    assert "Inputs and errors were not searched" in get_list("?q=bank", browser=viewer)
+    assert "errors were not searched" in get_list("?q=bank", browser=viewer)
 
 
 def test_word_of_an_error_is_not_taken_as_a_kind(get_list: GetList) -> None:

@@ -13,14 +13,14 @@ from django.db.models import Q
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.urls import parse_digits
 from django_belay.models import Job
-from django_belay.parsing import ParseError
+from django_belay.parsing import ParseError, clean
 from django_belay.queries.search import filter_terms, is_value_term, parse_terms
 from django_belay.registry import registry
 
 
 def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQuerySet:
     """Filter ``jobs`` by the search text. Inputs and errors match only if ``with_payloads``."""
-    text = text.strip()
+    text = clean(text.strip())
     if not text:
         return jobs
     try:
@@ -49,7 +49,7 @@ def _match_identifier(text: str, with_payloads: bool) -> Q:
     if with_payloads:  # Any other key may contain an argument.
         keys.append(text)
     condition = Q(unique_key__in=keys) | Q(workflow_id=text)
-    job_id = parse_digits(text.removeprefix("#")) if text[0] == "#" or not with_payloads else None
+    job_id = parse_digits(clean(text.removeprefix("#"))) if text[0] == "#" or not with_payloads else None
     return condition if job_id is None else condition | Q(pk=job_id)
 
 
