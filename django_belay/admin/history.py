@@ -24,7 +24,6 @@ PROBES: Final = 100
 
 _CANCELLED: Final = (
     gettext_noop("Cancelled."),
-    gettext_noop("Cancelled with descendants."),
     gettext_noop("Cancellation requested."),
     "Cancelled through MCP.",
     "Cancellation requested through MCP.",

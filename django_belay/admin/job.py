@@ -116,7 +116,7 @@ class JobAdmin(BelayModelAdmin):
             self.message_user(request, warning, messages.WARNING, fail_silently=True)
         if request.method == "GET" and request.GET.get("q") and not has_perm(request, "view_job_payload"):
             note = gettext(
-                "Inputs, keys and errors were not searched, because you don’t have permission to view them."
+                "Inputs and errors were not searched, because you don’t have permission to view them."
             )
             self.message_user(request, note, messages.INFO, fail_silently=True)
         title = capfirst(self.opts.verbose_name_plural)

@@ -8,6 +8,8 @@ from django import forms
 from django.utils.translation import gettext as _
 
 from django_belay._api import divergences
+from django_belay._api.privacy import mask_exceptions
+from django_belay.admin.base import has_perm
 from django_belay.admin.formatting import HTML
 from django_belay.admin.job_query import IdRange
 from django_belay.models import Job
@@ -32,7 +34,8 @@ class AcceptDivergenceForm(ResumeForm):
             return
         difference = acceptance.find_divergence(job) or ""
         self.fields["seen"].initial = acceptance.name_record(difference)
-        self.warnings = [HTML.text(difference)]
+        with_payloads = has_perm(self.request, "view_job_payload")
+        self.warnings = [HTML.text(mask_exceptions(difference, with_payloads=with_payloads))]
 
 
 def accept(job_id: int, params: ActionParams) -> object:
