@@ -252,7 +252,7 @@ _ALL: Final = (
         ),
         title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
-        perform=lambda job_id, params: fork.fork([job_id], params)[0],
+        perform=fork.fork,
         log_message=fork.describe_fork,
         form=fork.ForkForm,
         note=_("Steps that run again repeat their side effects."),

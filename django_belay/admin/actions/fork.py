@@ -27,7 +27,7 @@ from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import format_amount, to_dollars
 from django_belay.contract.names import is_reserved
-from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
+from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.explanation.facts import JobFacts, is_over_budget
 from django_belay.explanation.final_work import describe_repeated
 from django_belay.explanation.relatives import list_fork_warnings
@@ -39,7 +39,6 @@ from django_belay.records.fork import cut_history, list_points
 from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.shared_compensations import list_undone
-from django_belay.storage.base import Controlled
 
 from .decisions import count_undecided, find_decided_predecessor
 from .forms import ActionParams
@@ -233,17 +232,12 @@ def _to_flags(params: ActionParams) -> dict[str, bool]:
     return {name: params.get(name, False) for name in ("force", "replace")}
 
 
-def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
+def fork(job_id: int, params: ActionParams) -> None:
     """Fork a job, and add the new job's ID to ``params`` as ``created``."""
-    [job_id] = ids
-    try:
-        # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
-        flags = _to_flags(params) | {"confirm": params.get("confirm", False)}
-        insertion = insert_fork(job_id, params["step"] or None, to_budget(params), **flags)
-        params["created"] = client.JobHandle.of_insertion(insertion).id
-    except JobNotFound:
-        return [Controlled.missing(job_id)]
-    return [Controlled(job_id=job_id, state=None)]
+    # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
+    flags = _to_flags(params) | {"confirm": params.get("confirm", False)}
+    insertion = insert_fork(job_id, params["step"] or None, to_budget(params), **flags)
+    params["created"] = client.JobHandle.of_insertion(insertion).id
 
 
 def describe_fork(params: ActionParams) -> str:

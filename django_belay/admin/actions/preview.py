@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from django.utils.translation import gettext, ngettext
 
@@ -23,9 +22,6 @@ from .forms import MAX_LISTED_NAMES, ActionForm
 from .repair import read_advice
 from .runs import ActionRun
 from .skips import SkippedJobs, add_skip
-
-#: Only this many of the newest selected jobs are planned. Executing checks every job.
-MAX_PLANNED: Final = 5_000
 
 
 class Preview:
@@ -48,7 +44,7 @@ class Preview:
         self._offer_children()
         self.items = self._plan()
         self._offer_confirmation(is_partial)
-        self._offer_dependents()
+        self._offer_dependents(is_partial)
         changed = [item for item in self.items if item.done and (item.is_selected or action.recursive)]
         self.count = len(changed)
         # Unless cancellation is only requested, a running job is one that waits in place.
@@ -109,7 +105,7 @@ class Preview:
         elif not self._confirmable:
             self.form.fields.pop("confirm", None)
 
-    def _offer_dependents(self) -> None:
+    def _offer_dependents(self, is_partial: bool) -> None:
         selected = {item.workflow_id for item in self.items if item.is_selected} - {None}
         ids = [
             one.job_id
@@ -117,7 +113,7 @@ class Preview:
             if one.done and not one.is_selected and one.workflow_id in selected
         ]
         fields = self.form.fields
-        if "dependents" not in fields or not (ids or len(self.ids) == MAX_PLANNED):
+        if "dependents" not in fields or not (ids or is_partial):
             fields.pop("dependents", None)
             return
         text = gettext(

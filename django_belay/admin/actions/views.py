@@ -38,7 +38,7 @@ from django_belay.models import Job
 from . import scope, selection
 from .definitions import ACTIONS, Action, Text
 from .forms import MAX_SCANNED_JOBS, ActionForm
-from .preview import MAX_PLANNED, Preview
+from .preview import Preview
 from .progress import advance
 from .runs import ActionRun
 from .skips import SkippedJobs
@@ -48,6 +48,8 @@ if TYPE_CHECKING:
 
 #: Maximum number of jobs listed on the confirmation page.
 MAX_LISTED_JOBS = 10
+#: Only this many of the newest selected jobs are planned. Executing checks every job.
+MAX_PLANNED = 5_000
 
 
 def confirm_selected(model_admin: JobAdmin, request: HttpRequest, name: str) -> HttpResponse:
@@ -118,14 +120,10 @@ def confirm(
         to_change = scope.select_by_ids(found.newest[: MAX_SCANNED_JOBS + 1])
     form = form or action.form(request=request, jobs=to_change, is_group=run.is_group)
     count, by_state = DisplayCount(run.total, has_more=run.has_more), found.by_state
-    has_more, skipped, warnings = run.has_more, list(run.skipped), list(getattr(form, "warnings", ()))
+    skipped, warnings = list(run.skipped), list(getattr(form, "warnings", ()))
     if action.build:
         preview = Preview(action, run, form, ids, is_partial=is_partial)
-        count, by_state, has_more = (
-            DisplayCount(preview.count, has_more=is_partial),
-            preview.by_state,
-            is_partial,
-        )
+        count, by_state = DisplayCount(preview.count, has_more=is_partial), preview.by_state
         skipped, warnings = skipped + preview.skipped, warnings + preview.warnings
         if is_partial:
             text = _(
@@ -141,12 +139,12 @@ def confirm(
         "action": action,
         "form": form,
         "run": run.to_token(request.user.pk),
-        "can_start": bool(by_state) or has_more,
+        "can_start": bool(by_state) or count.has_more,
         "searched_from": found.oldest if is_truncated else None,
         "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
         "warnings": warnings,
         "skipped": [one.describe(is_planned=True) for one in skipped if one.code != "wrong_state"],
-        "effects": list(_effect_rows(action, by_state, skipped, has_more=has_more)),
+        "effects": list(_effect_rows(action, by_state, skipped, has_more=count.has_more)),
         "heading": _("Selected jobs") if found.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
         "criteria": _describe_selection(model_admin, request, run),
         "is_grouped": bool(run.groups),
@@ -292,11 +290,8 @@ def _effect_rows(
 ) -> Iterator[tuple[str, DisplayCount, Text]]:
     """Yield a (state badge, count, effect) row for each state."""
     for state in filter(by_state.__contains__, STATES):
-        yield (
-            state_badge(state),
-            DisplayCount(by_state[state], has_more=has_more),
-            action.effects.get(state, ""),
-        )
+        count = DisplayCount(by_state[state], has_more=has_more)
+        yield state_badge(state), count, action.effects.get(state, "")
     for one in skipped:
         if one.code == "wrong_state":
             effect = action.effects.get(one.detail) if action.recursive else None  # type: ignore[call-overload]
