@@ -86,7 +86,7 @@ def test_cancel_reason_is_payload(
     run_action(admin_client, action, job.id, reason="Jane is insolvent")
     assert "change" in pages_showing(admin_client, job.id, "Jane is")
     assert not pages_showing(viewer, job.id, "Jane is")
-    assert LogEntry.objects.get().change_message == "Cancelled."
+    assert LogEntry.objects.get().change_message == ("Cancellation requested." if running else "Cancelled.")
     if running:
         ack(running, Cancelled(reason="cancel_requested"))
     run_action(admin_client, "erase", job.id)
