@@ -25,8 +25,8 @@ from datetime import datetime
 from typing import Any
 
 from django_belay._actions import Request, execute
-from django_belay._api import control
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.due_times import resolve_timestamp
 from django_belay.client import check_filter
 from django_belay.contract.actions import (
     Action,
@@ -118,7 +118,7 @@ def cancel(
 
 def reschedule(jobs: JobFilter, at: datetime | Duration, *, limit: int | None = None) -> list[Controlled]:
     """Change when ready jobs run. Awaiting jobs are skipped. See ``client.reschedule()``."""
-    return _apply(Reschedule(ready_at=control.resolve_timestamp(at)), jobs, limit)
+    return _apply(Reschedule(ready_at=resolve_timestamp(at)), jobs, limit)
 
 
 def move(

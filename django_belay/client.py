@@ -39,6 +39,7 @@ from django_belay._api.control import (
     signals,
     steer,
 )
+from django_belay._api.due_times import resolve_timestamp
 from django_belay._api.messages import Receipt, send
 from django_belay._api.options import OF_THE_ROW, RowOptions, merge_options
 from django_belay._api.queue_stats import add_unwoken_jobs
@@ -250,7 +251,7 @@ def reschedule(
     A step's backoff ends at that time. A sleep or a wait for child jobs cannot be shortened: the job is left
     unchanged, and the result has a ``reason``.
     """
-    return control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), job_id, join=join)
+    return control.apply(Reschedule(ready_at=resolve_timestamp(at)), job_id, join=join)
 
 
 def move(

@@ -1,10 +1,10 @@
-"""Failed and retrying jobs: grouping them by their cause, and retrying them for an operator."""
+"""Failed and retrying jobs: grouping them by their cause, and finding their failed descendants."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
@@ -12,27 +12,17 @@ import orjson
 from django.db.models import F, Q
 
 from django_belay import client, conf
-from django_belay._api import control
 from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
-from django_belay.contract.job import Job as JobRow
-from django_belay.contract.outcome import HANDLER_STEP
-from django_belay.db import storage_for_client
-from django_belay.exceptions import JobNotFound
-from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import CANCELLED_CLEANUP, UNRESOLVED_PARTS, Job, Step
-from django_belay.queries.last_error import ErrorSummary, LastError
+from django_belay.queries.last_error import ErrorSummary
 from django_belay.queries.retrying import current_errors
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import CHILD_FAILURES
 from django_belay.records.step_history import unwrap
 from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.routers import BelayRouter
-from django_belay.storage.base import Controlled, JobFilter, Storage
-from django_belay.storage.base.group_retries import can_retry, narrow_skips
-from django_belay.storage.base.group_skips import Skip, find_skips
-from django_belay.workflows._handle import find_doomed_dependents
 
 __all__ = ["FailureGroup", "Failures", "group_failures"]
 
@@ -49,10 +39,6 @@ TREND_PERIOD: Final = timedelta(hours=24)
 TREND_SLOTS: Final = 24
 #: The failures that the engine records without an exception. ``FailureKey`` has the same list.
 ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
-#: The reason that ``retry_now()`` gives for skipping an erased job.
-PAYLOAD_ERASED: Final = "the payload was erased"
-#: The reason to report if a retried job's workflow cancels it again immediately.
-CANCELLED_AGAIN: Final = "a dependency is still failed or cancelled"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -219,43 +205,6 @@ def count_retrying() -> Counter[str]:
     return Counter(stored_jobs().retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])
 
 
-def read_skips(storage: Storage, ids: Sequence[int], *, root_id: int | None = None) -> dict[int, Skip]:
-    """Call ``find_skips()`` for jobs by ID. Only those with a parent or a handler's step are loaded."""
-    jobs = stored_jobs().order_by().alias(step=LastError("errors", part=HANDLER_STEP))
-    suspects = jobs.filter(Q(parent_id__isnull=False) | ~Q(step="")).values_list("pk", flat=True)
-    skips: dict[int, Skip] = {}
-    for start in range(0, len(ids), BATCH):
-        if found := list(suspects.filter(pk__in=ids[start : start + BATCH])):
-            resumable = JobFilter(ids=found, states=("failed", "cancelled", "paused", "ready"))
-            rows = storage.list_jobs(resumable, limit=len(found))
-            skips |= find_skips(storage, rows, root_id=root_id)
-    return skips
-
-
-def retry_now(action: Retry, ids: Collection[int]) -> list[Controlled]:
-    """Retry failed and cancelled jobs, except erased ones. Without a new budget, also make retrying jobs due."""
-    return control.run(action, list(ids))
-
-
-def report_cancelled_again(result: Controlled) -> Controlled:
-    """Return a retry's result, with a reason if the job's workflow cancelled it again immediately."""
-    return replace(result, reason=CANCELLED_AGAIN) if result.done and result.state == "cancelled" else result
-
-
-def find_cancelled_dependents(ids: Sequence[int]) -> list[JobRow]:
-    """Return the workflow members that were cancelled because of these jobs, and could run after them."""
-    return [row for workflow_id in find_workflows(ids) for row in find_doomed_dependents(workflow_id, ids)]
-
-
-def find_workflows(ids: Sequence[int]) -> list[str]:
-    """Return the IDs of the workflows that these jobs belong to."""
-    workflow_ids: set[str] = set()
-    for start in range(0, len(ids), BATCH):
-        members = stored_jobs().filter(pk__in=ids[start : start + BATCH], workflow_id__isnull=False)
-        workflow_ids.update(members.order_by().values_list("workflow_id", flat=True))
-    return sorted(workflow_ids)
-
-
 def list_generations(jobs: Any, *job_ids: int, limit: int | None = None) -> list[list[Job]]:
     """Return the jobs' failed and cancelled children, then theirs, and so on, with about ``limit`` jobs in all.
 
@@ -288,24 +237,3 @@ def read_failed_ids(value: bytes | None) -> list[int]:
     """Return the IDs in a ``CHILD_FAILURES`` record. An erased one has none."""
     outcomes = unwrap(envelope.decode_or_opaque(value and bytes(value)))
     return [outcome["job_id"] for outcome in outcomes] if isinstance(outcomes, list) else []
-
-
-def retry_with_children(action: Retry, job_id: int) -> list[Controlled]:
-    """Retry a job after its descendants, so that it finds them unfinished. ``action`` applies only to the job."""
-    try:
-        job = client.get(job_id).job
-    except JobNotFound:
-        return [Controlled.missing(job_id)]
-    wait_for_index()
-    storage = storage_for_client().storage
-    generations = list_generations(stored_jobs(), job.id) if can_retry(storage, action, job) else []
-    descendants = [child.pk for generation in generations for child in generation]
-    skips = read_skips(storage, descendants, root_id=job.id)
-    skips = narrow_skips(storage, Retry(), set(descendants), skips, root_id=job.id)
-    results = [skip.result for skip in skips.values()]
-    while not (refused := [one.job_id for one in results if not one.done and one.state in Retry.states]):
-        if not generations:
-            return results + retry_now(action, [job.id])
-        results += retry_now(Retry(), [child.pk for child in generations.pop()])
-    reason = f"child job {refused[0]} cannot be retried"
-    return [*results, Controlled(job_id=job.id, state=job.state, reason=reason)]

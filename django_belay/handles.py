@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 from django_belay._api import control, divergences, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.boundary import running
+from django_belay._api.due_times import resolve_timestamp
 from django_belay._api.messages import Receipt, send_message
 from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
@@ -229,7 +230,7 @@ class JobHandle(Generic[R_co]):
     def reschedule(self, at: datetime | Duration, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Change when the job runs or when its wait times out. See ``client.reschedule()``."""
         return self._apply(
-            lambda pk: control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), pk, join=join)
+            lambda pk: control.apply(Reschedule(ready_at=resolve_timestamp(at)), pk, join=join)
         )
 
     def move(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TypeVar, cast
 
 from django.utils.functional import SimpleLazyObject
@@ -13,7 +13,6 @@ from django_belay import conf
 from django_belay._api import legacy, parking
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.outcome_signals import has_outcome_receivers, send_cancellations
-from django_belay._api.timezones import to_aware
 from django_belay.contract import validation
 from django_belay.contract.actions import Action, Cancel, Erase, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
@@ -23,7 +22,6 @@ from django_belay.db import storage_for_client, testcase_commits
 from django_belay.deferred import Deferred, DeferredOperation, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
 from django_belay.parsing import ParseError, parse_id
-from django_belay.parsing.durations import Duration, to_delay
 from django_belay.records.messages import read_inherited_value
 from django_belay.records.reserved import (
     HIDDEN_SIGNALS,
@@ -267,18 +265,3 @@ def check_id(job_id: int | str) -> int:
 
 def _now() -> datetime:
     return conf.clock().now()
-
-
-def resolve_timestamp(at: datetime | Duration) -> datetime:
-    """Convert a datetime, or a duration from now, to a UTC datetime."""
-    try:
-        value = at if isinstance(at, datetime) else conf.clock().now() + to_delay(at)
-        if (timestamp := to_aware(value)) is not None:
-            return timestamp.astimezone(UTC)
-    except ValueError as error:
-        raise InvalidInput(str(error), path="at") from None
-    except OverflowError:
-        pass
-    raise InvalidInput(
-        f"must be an aware datetime or a duration within the calendar's range, got {at!r:.60}.", path="at"
-    )

@@ -1,4 +1,4 @@
-"""Warn about resuming a job that a group action would skip."""
+"""Tell a person who acts on one job why an action on a group would skip it."""
 
 from __future__ import annotations
 
@@ -6,43 +6,21 @@ from contextlib import suppress
 
 from django.utils.translation import gettext as _
 
-from django_belay._actions import Risk
+from django_belay._actions import Risk, find_risks
+from django_belay.contract.actions import Unfreeze
 from django_belay.exceptions import BelayError
-from django_belay.storage.base.group_skips import Skip, find_skips
 
 from .facts import JobFacts, get_running_storage
 from .style import Style
 
 
-def find_skip(facts: JobFacts) -> Skip | None:
-    """Return why a group action would skip a job that has stopped or is frozen."""
+def find_resuming_risk(facts: JobFacts) -> Risk | None:
+    """Return the risk of resuming a job that has stopped or is frozen."""
     job = facts.job
     if job.state in ("failed", "cancelled", "paused") and not job.is_erased:
         with suppress(BelayError):  # Do not wait for the journal to have an owner.
-            return find_skips(get_running_storage(), [job]).get(job.pk)
+            return find_risks(get_running_storage(), Unfreeze(), [job]).get(job.pk)
     return None
-
-
-def describe_skip(skip: Skip, style: Style) -> str:
-    if skip.ancestor_id is not None:
-        text = _(
-            "It belongs to job {name}, whose compensations are due or have started. "
-            "Resume it only if it is independent of that job."
-        )
-        return style.format(text, name=style.name(str(skip.ancestor_id)))
-    if skip.handling_id is not None:
-        text = _(
-            "It belongs to job {id}. That job, or one of its child jobs, called step {name} while handling its error. "
-            "Resume this job only if that step undid nothing."
-        )
-        return style.format(
-            text, id=style.name(str(skip.handling_id)), name=style.name(str(skip.handler_step))
-        )
-    text = _(
-        "It, or one of its child jobs, called step {name} while handling its error. "
-        "Resume it only if that step undid nothing."
-    )
-    return style.format(text, name=style.name(str(skip.handler_step)))
 
 
 def describe_risk(risk: Risk, style: Style) -> str:

@@ -27,7 +27,7 @@ from django_belay.records.unfreezing import is_early_error
 from .advice import Advice
 from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
 from .facts import JobFacts
-from .group_skips import describe_skip, find_skip
+from .group_skips import describe_risk, find_resuming_risk
 from .limits import describe_obstacle
 from .old_keys import warn_about_job
 from .requests import label_step, quote_prompt
@@ -61,8 +61,8 @@ class StatusSummary:
             return [_("Unknown state. It may have been set by another SDK.")]
         sentences = list(getattr(self, f"_{self.job.state}")())
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
-        if skip := find_skip(self.facts):
-            sentences.append(describe_skip(skip, self.style))
+        if risk := find_resuming_risk(self.facts):
+            sentences.append(describe_risk(risk, self.style))
         sentences += filter(None, (warn_about_job(self.facts, self.style), *self.advice.sentences))
         if self.job.is_erased:
             sentences.append(_("The payload was erased, so the job cannot run again."))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
 from functools import wraps
 from typing import Annotated, Any, Final, Literal
@@ -18,15 +18,14 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 from pydantic import Field
 
-from django_belay import approvals, bulk, client, failures
+from django_belay import approvals, client, failures
+from django_belay._actions import Item, Request, execute, find_dependents, plan
 from django_belay._api import access, admin_log, privacy
-from django_belay._api.control import resolve_id
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State, to_stored_state
-from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.status import StatusSummary
@@ -39,8 +38,6 @@ from django_belay.problems import find_problems
 from django_belay.queries.retrying import error_condition
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.records.approval_record import is_raw_answer
-from django_belay.storage.base import Controlled
-from django_belay.storage.base.group_retries import narrow_skips
 
 #: Longer payloads are truncated, so that one job cannot fill the model's context.
 MAX_VALUE_LENGTH: Final = 10_000
@@ -205,45 +202,38 @@ class Tools:
         counts = Counter(member["state"] for member in members)
         return output.dump({"counts": counts, "members": members[:MAX_ROWS]})
 
-    def retry_jobs(self, job_ids: JobIds, after_compensations: bool = False, children: bool = False) -> str:
+    def retry_jobs(
+        self,
+        job_ids: JobIds,
+        after_compensations: bool = False,
+        children: bool = False,
+        confirm: bool = False,
+    ) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept.
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
-        If an exception handler that called a step has failed or frozen a job, retrying that job alone runs its failed
-        call again. The step could be a refund, so ask the user first.
         after_compensations continues a job whose on_abort() calls have run. Ask the user whether they undid nothing.
         children first retries each job's failed and cancelled child jobs.
-        If get_job says to check with a service first, ask the user before you retry that job.
-        Among several jobs, those whose work or whose ancestor's work may have been undone are skipped. Show the user
-        the reason, and retry such a job alone only if they agree.
+        A job is skipped if its work may have been undone, or if it could repeat a payment. Show the user the reason.
+        Only if they agree, retry that job alone, with confirm.
         """
-        at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
-        group = job_ids if len(set(job_ids)) > 1 else []
-        action = Retry(force=not group, after_compensations=after_compensations)
-        storage = storage_for_client().storage
-        skips = failures.read_skips(storage, group)
-        skips = narrow_skips(storage, action, set(group), skips)
-        allowed = [pk for pk in dict.fromkeys(job_ids) if pk not in skips]
-        if children:
-            results = [result for pk in allowed for result in failures.retry_with_children(action, pk)]
-            job_ids += [result.job_id for result in results][:MAX_ROWS]
-        else:
-            results = failures.retry_now(action, allowed)
-        results = [*(skip.result for skip in skips.values()), *results]
-        results = list(map(failures.report_cancelled_again, results))
-        dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
-        message = "Retried through MCP."
-        if after_compensations:
-            message += " Continued after its compensations."
-        return self._report(
-            job_ids, results, message, at, cancelled_dependents=[row.id for row in dependents]
+        request = _build_request(Retry(after_compensations=after_compensations, confirm=confirm), job_ids)
+        message = "Retried through MCP." + (
+            " Continued after its compensations." if after_compensations else ""
         )
+        items = self._act(dataclasses.replace(request, children=children), job_ids, message, confirm=confirm)
+        return _report(items, cancelled_dependents=[row.id for row in find_dependents(items)])
 
-    def cancel_jobs(self, job_ids: JobIds, reason: str = "", interrupt: bool = False) -> str:
-        """Cancel unfinished jobs. A running job stops at its next step or, with interrupt, within seconds."""
-        at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
-        results = list(bulk.cancel(bulk.where(ids=job_ids), reason=reason, interrupt=interrupt))
-        return self._report(job_ids, results, "Cancelled through MCP.", at)
+    def cancel_jobs(
+        self, job_ids: JobIds, reason: str = "", interrupt: bool = False, confirm: bool = False
+    ) -> str:
+        """Cancel unfinished jobs, and run their undos. A running job stops at its next step or, with interrupt, within seconds.
+
+        A job is skipped if cancelling it could lose or undo another job's work. Show the user the reason. Only if they
+        agree, cancel that job alone, with confirm.
+        """
+        request = _build_request(Cancel(reason=reason, interrupt=interrupt), job_ids)
+        return _report(self._act(request, job_ids, "Cancelled through MCP.", confirm=confirm))
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:
         """Send a signal with a JSON payload to a job. It waits for its await_name, or its awaited_signals."""
@@ -286,19 +276,38 @@ class Tools:
                 "Grant it, or choose another user with --user."
             )
 
-    def _report(
-        self, job_ids: list[int], results: list[Controlled], message: str, at: datetime, **extra: Any
-    ) -> str:
-        self._log([result.job_id for result in results if result.done], message, at)
-        by_id = {result.job_id: result for result in results}
-        results = [by_id.get(job_id, Controlled.missing(job_id)) for job_id in dict.fromkeys(job_ids)]
-        jobs = [{**dataclasses.asdict(result), "done": result.done} for result in results]
-        return output.dump({"jobs": jobs, **extra})
+    def _act(self, request: Request, job_ids: list[int], message: str, *, confirm: bool) -> list[Item]:
+        """Execute a request. An assistant is not a person, so one job's risk needs ``confirm``."""
+        at, planned = timezone.now(), [] if request.is_group else list(plan(request, job_ids))
+        if risky := next((item for item in planned if item.is_selected and item.risk), None):
+            assert risky.risk is not None
+            if not confirm:  # One confirmation covers both reasons, so give both.
+                reason = "; also, ".join(filter(None, (risky.risk.reason, risky.reason)))
+                return [dataclasses.replace(risky, result=dataclasses.replace(risky.result, reason=reason))]
+            request = dataclasses.replace(request, accepted={risky.risk.code})
+        items = list(execute(request, job_ids))
+        self._log([item.job_id for item in items if item.done and not item.requested], message, at)
+        self._log(
+            [item.job_id for item in items if item.requested], "Cancellation requested through MCP.", at
+        )
+        return items
 
     def _log(self, job_ids: list[int], message: str, at: datetime) -> None:
         if job_ids:
             jobs = failures.stored_jobs().filter(pk__in=job_ids).only("kind")
             admin_log.add_entries(self._get_user().pk, jobs, message, at=at)
+
+
+def _build_request(action: Retry | Cancel, job_ids: Collection[int]) -> Request:
+    return Request(action, is_group=len(set(job_ids)) > 1)
+
+
+def _report(items: Sequence[Item], **extra: Any) -> str:
+    """List the selected jobs, and then at most ``MAX_ROWS`` of their descendants."""
+    others = [item for item in items if not item.is_selected][:MAX_ROWS]
+    shown = [*(item for item in items if item.is_selected), *others]
+    jobs = [{**dataclasses.asdict(item.result), "done": item.done} for item in shown]
+    return output.dump({"jobs": jobs, **extra})
 
 
 def _describe_advice(facts: JobFacts) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from django_belay.contract.state import format_state
 from django_belay.exceptions import BelayError
 from django_belay.explanation.advice import Advice, Suggestion
 from django_belay.explanation.facts import JobFacts, is_over_budget
-from django_belay.explanation.group_skips import find_skip
+from django_belay.explanation.group_skips import find_resuming_risk
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
 from django_belay.explanation.style import Style
@@ -89,7 +89,7 @@ def _list_commands(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[st
                 "List the jobs of its workflow.",
                 f"belay_jobs list {format_option('--workflow', str(job.workflow_id))}",
             )
-        case "unfreeze" if is_mismatched(job) and find_skip(facts) is None:
+        case "unfreeze" if is_mismatched(job) and find_resuming_risk(facts) is None:
             yield (
                 "Resume it, and the jobs of its kind that a mismatch or an error froze.",
                 format_command(job.kind),
@@ -117,7 +117,7 @@ def _list_retry(suggestion: Suggestion, facts: JobFacts) -> Iterator[tuple[str, 
     doomed = find_doomed_dependents(job.workflow_id, [job.pk]) if job.workflow_id else []
     dependents = " ".join(str(row.id) for row in doomed)
     # In one command, the dependents would get its options, and a group would skip it if it has a risk.
-    is_alone = suggestion.name != "retry" or is_over_budget(job) or find_skip(facts) is not None
+    is_alone = suggestion.name != "retry" or is_over_budget(job) or find_resuming_risk(facts) is not None
     purpose, words = "Run it again.", [f"belay_jobs retry {job.pk}"]
     if suggestion.name == "retry_compensated":
         words.append("--after-compensations")

@@ -32,11 +32,3 @@ def describe_unconfirmed(job_id: int, calls: Sequence[tuple[int, str]]) -> str:
         f"{UNCONFIRMED_REASON} ({', '.join(labels)}{more}). A service that has forgotten its idempotency key "
         "repeats the operation. Check with the service, and then confirm"
     )
-
-
-def describe_undone_ancestor(ancestor_id: int) -> str:
-    return f"{ANCESTOR_REASON}, job {ancestor_id}, are due or have started"
-
-
-def describe_handler_step(name: str) -> str:
-    return f"{HANDLER_STEP_REASON} {name!r}, which may have undone its work"

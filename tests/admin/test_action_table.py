@@ -15,36 +15,9 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management.mcp_server import Tools
 from django_belay.storage.base import JobFilter
 from django_belay.testing import simulated_time
-from tests.admin.action_subjects import SUBJECTS
+from tests.admin.action_subjects import SUBJECTS, TABLE
 from tests.admin.helpers import act, confirm, signed_state
 
-WAITING = "waiting asking continued child child_of_paid spawned_by_cleanup"
-READY = "ready scheduled sleeping retrying retrying_step cleanup"
-FROZEN = "frozen frozen_by_error"
-#: For each action: the jobs that it changes, and those that only a person's choice of one job changes.
-TABLE = {
-    "retry": (
-        "failed cancelled retrying retrying_step owing cancelled_cleanup",
-        "stopped_by_handler frozen_by_handler child_of_undone",
-    ),
-    "cancel": (
-        f"ready scheduled sleeping retrying retrying_step {FROZEN} frozen_by_handler waiting asking continued "
-        "parent child held running",
-        "cleanup spawned_by_cleanup child_of_paid",
-    ),
-    "reschedule": ("ready scheduled retrying retrying_step cleanup", WAITING),
-    "move": (f"{READY} {WAITING} {FROZEN} frozen_by_handler parent held", ""),
-    "freeze": (f"{READY} {WAITING} parent", ""),
-    "unfreeze": (FROZEN, "frozen_by_handler"),
-    "dismiss": (
-        "failed old_payment undone stopped_by_handler child_of_undone erased lost_its_key",
-        "cancelled_cleanup",
-    ),
-    "erase": (
-        "succeeded failed cancelled old_payment undone stopped_by_handler child_of_undone doomed erased lost_its_key",
-        "owing cancelled_cleanup result_in_use",
-    ),
-}
 ARGUMENTS = {"reschedule": {"at": timedelta(0)}, "move": {"priority": 7}}
 FLAGS = {"reschedule": ["--at=now"], "move": ["--to-priority=7"]}
 FORM_DATA = {"move": {"priority": 7}}

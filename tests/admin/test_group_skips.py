@@ -11,6 +11,7 @@ from asgiref.sync import async_to_sync
 from django.urls import reverse
 
 from django_belay import Budget, Workflow, bulk, client, conf
+from django_belay._actions.undone_work import find_undone_work
 from django_belay._api import control
 from django_belay.admin.actions import progress
 from django_belay.contract.actions import Cancel
@@ -21,7 +22,6 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management.mcp_server import Tools
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.storage.base import NewStep
-from django_belay.storage.base.group_skips import find_skips
 from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, page_text
 from tests.behaviour.operations import ack_job, add_running, claim
@@ -173,7 +173,8 @@ def test_one_ticked_row_is_a_selection_and_one_job_through_mcp_is_not(admin_clie
     assert "1 job will be skipped" in page_text(
         admin_client.post(reverse("admin:belay_job_changelist"), menu)
     )
-    assert json.loads(through_mcp([orphan]))["jobs"][0]["done"]
+    assert not json.loads(through_mcp([orphan]))["jobs"][0]["done"]
+    assert json.loads(through_mcp([orphan], confirm=True))["jobs"][0]["done"]
 
 
 def test_admin_names_the_handler_steps_that_it_skips(admin_client):
@@ -413,15 +414,18 @@ def test_queries_do_not_grow_with_the_group():
     plain = [store().get_job(stop("retry")) for _ in range(5)]
     children = [store().get_job(stop("retry", parent_id=job.id)) for job in plain]
     storage = Counting()
-    assert (find_skips(storage, plain), storage.calls) == ({}, {})
-    assert (find_skips(storage, children), storage.calls) == ({}, {"list_jobs": 1, "get_short_histories": 1})
+    assert (find_undone_work(storage, plain), storage.calls) == ({}, {})
+    assert (find_undone_work(storage, children), storage.calls) == (
+        {},
+        {"list_jobs": 1, "get_short_histories": 1},
+    )
 
 
 @pytest.mark.parametrize("is_paid", [False, True], ids=["nothing to undo", "undone"])
 def test_long_history_of_a_parent_is_not_read_for_each_batch(is_paid):
     child = store().get_job(stop("retry", parent_id=start_order(is_undone=True, is_paid=is_paid, steps=20)))
     storage = Counting()
-    assert (child.id in find_skips(storage, [child])) is is_paid
+    assert (child.id in find_undone_work(storage, [child])) is is_paid
     assert "get_steps" not in storage.calls
 
 

@@ -393,7 +393,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "handlers: a group skips a job whose handler called a step",
-        "storage/base/group_skips.py",
+        "_actions/undone_work.py",
         "job if is_stopped else ",
         "",
         "tests/integration/api/test_handlers.py::test_error_without_a_record_is_final[step]",
@@ -407,9 +407,9 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "incident model: a group skips the jobs of a refunded order",
-        "storage/base/group_skips.py",
-        "        if ancestor_id is not None:\n            skips",
-        "        if False:\n            skips",
+        "_actions/undone_work.py",
+        "        if ancestor_id is not None:\n            risks",
+        "        if False:\n            risks",
         "tests/integration/api/test_recovery_model.py::test_only_a_stated_decision_undoes_an_order[5]",
     ),
     Protection(
@@ -421,7 +421,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "handler steps: a group skips the descendants too",
-        "storage/base/group_skips.py",
+        "_actions/undone_work.py",
         "filter(_get_handler_step, ancestors)",
         "iter(())",
         "tests/integration/api/test_stated_decisions.py::test_group_retry_skips_a_child_whose_failure_a_handler_has_acted_on[frozen]",
@@ -603,21 +603,21 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "groups: an undone ancestor",
-        "storage/base/group_skips.py",
-        "        if ancestor_id is not None:\n            skips",
-        "        if False:\n            skips",
+        "_actions/undone_work.py",
+        "        if ancestor_id is not None:\n            risks",
+        "        if False:\n            risks",
         "tests/admin/test_group_skips.py::test_group_skips_and_reports_the_jobs_that_may_have_been_undone[retry-bulk]",
     ),
     Protection(
         "groups: compensations that are due",
-        "storage/base/group_skips.py",
+        "_actions/undone_work.py",
         " or (_is_aborted(job) and bool(list_compensations(steps)))",
         "",
         "tests/admin/test_group_skips.py::test_which_ancestors_count[due]",
     ),
     Protection(
         "groups: a handler's step",
-        "storage/base/group_skips.py",
+        "_actions/undone_work.py",
         "elif handling is not None:",
         "elif False:",
         "tests/admin/test_group_skips.py::test_group_skips_and_reports_the_jobs_that_may_have_been_undone[unfreeze-auto-frozen]",

@@ -16,8 +16,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from django_belay import conf
 from django_belay._api import queue_names
-from django_belay._api.control import check_payload
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
@@ -26,7 +26,7 @@ from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.contract.validation import MAX_INT4, MAX_TEXT
+from django_belay.contract.validation import MAX_INT4, MAX_TEXT, check_payload
 from django_belay.exceptions import EnqueueError
 from django_belay.explanation.requests import unanswered_requests
 from django_belay.models import Job, Signal
@@ -113,7 +113,7 @@ class PayloadForm(ActionForm):
     def clean_payload(self) -> JSON:
         payload: JSON = self.cleaned_data["payload"]
         try:
-            check_payload(payload)
+            check_payload(payload, conf.get())
         except EnqueueError as error:
             raise forms.ValidationError(str(error)) from error
         return payload

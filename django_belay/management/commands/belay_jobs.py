@@ -14,7 +14,8 @@ from django.utils import translation
 
 from django_belay import client, conf, failures
 from django_belay._actions import Item, Request, execute, find_dependents, plan
-from django_belay._api import control, divergences
+from django_belay._api import divergences
+from django_belay._api.due_times import resolve_timestamp
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import prepare_fork
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry, Unfreeze
@@ -177,13 +178,13 @@ class Command(PrintingCommand):
     def _fork(self, options: dict[str, Any]) -> None:
         point, budget = options["from_step"], _parse_budget(options)
         job_id, flags = (
-            control.resolve_id(options["id"]),
+            client.get(options["id"]).job.id,
             {name: options[name] for name in ("force", "replace")},
         )
         _, kept = prepare_fork(job_id, point, budget, **flags)
         if not wait_for_index():
             arguments.warn(self.stderr, "The journal's index is behind, so warnings may be missing.")
-        facts = JobFacts.of_row(control.get_row(job_id), with_payloads=True)
+        facts = JobFacts.of_row(client.get_row(job_id), with_payloads=True)
         with translation.override("en"):
             repeats = list_repeats(facts, client.get_steps(job_id), kept, replace=options["replace"])
             final = describe_repeated(facts, Style(), point, force=options["force"])
@@ -202,7 +203,7 @@ class Command(PrintingCommand):
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 
     def _accept_divergence(self, options: dict[str, Any]) -> None:
-        job = control.get_latest(options["id"])
+        job = client.get(options["id"]).job
         refusal = acceptance.find_refusal(job)
         if refusal:
             raise CommandError(
@@ -359,7 +360,7 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
             confirm=options["confirm"],
         )
     if action is Reschedule:
-        return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
+        return Reschedule(ready_at=resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
     if action is Move:
         queue = arguments.get_target_queue(err, "--to-queue", options["to_queue"])
         return Move(queue=queue, priority=options["to_priority"]).clean()

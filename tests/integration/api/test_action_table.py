@@ -8,7 +8,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from django.core.management import call_command
 
 from django_belay import bulk, client
 from django_belay.admin.actions.definitions import ACTIONS as ADMIN_ACTIONS
@@ -16,6 +15,7 @@ from django_belay.contract.actions import ACTIONS, Action, Cancel, Retry
 from django_belay.management.commands import belay_mcp
 from django_belay.models import Job
 from django_belay.storage.base import writes
+from tests.admin.action_subjects import TABLE
 from tests.app import jobs
 
 pytestmark = [
@@ -24,7 +24,6 @@ pytestmark = [
 ]
 
 ARGUMENTS: dict[str, dict[str, Any]] = {"reschedule": {"at": timedelta(0)}, "move": {"priority": 1}}
-FLAGS = {"reschedule": ["--at=now"], "move": ["--to-priority=1"]}
 FORM_DATA = {"confirm": False, "reason": "", "queue": None, "priority": 1}
 COMMAND_NAMES = {"erase_payload": "erase"}
 ADMIN_NAMES = {"erase_payload": "erase", "reschedule": "run_now"}
@@ -49,9 +48,8 @@ def test_bulk_has_a_function_that_acts_even_if_its_result_is_unused(action: type
     assert_applies(action, lambda pk: function(bulk.where(ids=[pk]), **ARGUMENTS.get(action.name, {})))
 
 
-def test_command_has_a_subcommand(action: type[Action]) -> None:
-    name, flags = COMMAND_NAMES.get(action.name, action.name), FLAGS.get(action.name, [])
-    assert_applies(action, lambda pk: call_command("belay_jobs", name, str(pk), *flags))
+def test_the_table_has_a_row_for_the_command(action: type[Action]) -> None:
+    assert COMMAND_NAMES.get(action.name, action.name) in TABLE
 
 
 def test_admin_has_an_action(action: type[Action]) -> None:

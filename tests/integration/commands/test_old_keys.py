@@ -107,17 +107,24 @@ def test_action_skips_a_job_with_an_old_call(clock, action, by_id):
             handle.retry(confirm=True)
             handle.freeze()
     selection = (old.id, new.id) if by_id else ("--kind", "programs.main")
-    assert f"old: charge#1 in job {old.id}. {WARNING}" in run(action, *selection, "--dry-run")[1]
+    preview, advice = run(action, *selection, "--dry-run")
+    assert f"Job {old.id}: {action} skipped: a call has had no result for over a day ('charge#1')" in preview
+    assert "add --confirm" in advice
     assert json.loads(run(action, *selection, "--format", "json")[0])["done"] == 1
     assert [handle.refresh().state == "ready" for handle in (old, new)] == [False, True]
+    run(action, *selection, "--confirm")
+    assert old.refresh().state == "ready"
 
 
-def test_retry_warns_about_children_only_if_it_includes_them(clock):
+def test_retry_needs_confirmation_for_children_only_if_it_includes_them(clock):
     handle = start(lambda ctx: ctx.call(payment))
     [child] = client.list_jobs(parent_id=handle.id)
     clock.advance(LATE)
-    assert WARNING not in run("retry", handle.id, "--dry-run")[1]
-    assert f"charge#1 in job {child.id}" in run("retry", handle.id, "--children", "--dry-run")[1]
+    assert "1 would be done" in run("retry", handle.id, "--dry-run")[0]
+    assert (
+        f"Job {child.id}: retry skipped: a call has had no result" in run("retry", handle.id, "--children")[0]
+    )
+    assert "2 done" in run("retry", handle.id, "--children", "--confirm")[0]
 
 
 def test_jobs_share_their_queries(clock):
