@@ -12,9 +12,9 @@ import os
 import signal
 import sys
 
-if sys.version_info < (3, 11):  # noqa: UP036 - this message is for older interpreters
+if sys.version_info < (3, 14):
     sys.exit(
-        "django-belay needs Python 3.11 or newer; this is {}.{} ({})".format(
+        "django-belay needs Python 3.14 or newer; this is {}.{} ({})".format(
             *sys.version_info[:2], sys.executable
         )
     )

@@ -172,7 +172,7 @@ def test_changed_lock_is_enforced(ready: Checkout) -> None:
     assert "pip exited with status 1" in err
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 def test_lock_satisfies_the_declared_dependencies(python: str) -> None:
     def applicable(lines):
         versions = {"python_version": python, "python_full_version": f"{python}.0"}
@@ -347,7 +347,7 @@ def test_old_python_is_rejected(module: str) -> None:
         check=False,
     )
     assert result.returncode == 1
-    assert result.stderr.startswith("django-belay needs Python 3.11 or newer; this is 3.8")
+    assert result.stderr.startswith("django-belay needs Python 3.14 or newer; this is 3.8")
 
 
 @pytest.mark.parametrize("path", ["tests/__main__.py", "example_project/__main__.py"])
