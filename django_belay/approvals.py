@@ -254,7 +254,7 @@ def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None, initial: 
                 cleaned = form_data.clean(form, initial, data or {}) if form and (approved or data) else {}
                 return _new_answer(approved, by, comment, cleaned)
             # Form fields expect strings, and some raise the other exceptions for other JSON types.
-            except (InvalidAnswer, AttributeError, TypeError):
+            except InvalidAnswer, AttributeError, TypeError:
                 problem = "the form data is invalid"
     worker_log.warning(
         "Job %s ignored an answer to %r: %s.", job.id, current_step().name, problem, extra=job_log_fields(job)

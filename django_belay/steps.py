@@ -62,7 +62,7 @@ file_types.add(File)
 
 
 @overload
-def step(function: F, /) -> F: ...
+def step[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
 def step(
     *,

@@ -105,7 +105,7 @@ def pages(
     timeout: Duration | None = None,
     poll: Duration = LAST_POLL_S,
     published: bool = False,
-) -> Generator[Page, None, None]:
+) -> Generator[Page]:
     """Stream like ``stream_events()``, but yield a ``Page`` per poll. Empty pages allow for keep-alives."""
     return _pages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
@@ -117,7 +117,7 @@ def apages(
     timeout: Duration | None = None,
     poll: Duration = LAST_POLL_S,
     published: bool = False,
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Async variant of ``pages()``."""
     return _apages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
@@ -130,13 +130,13 @@ def read_available(handle: JobHandle, *, after: int, published: bool) -> Iterato
         yield (page := reader.read())
 
 
-def _events(stream: Generator[Page, None, None]) -> Iterator[Event]:
+def _events(stream: Generator[Page]) -> Iterator[Event]:
     with closing(stream):
         for page in stream:
             yield from page.events
 
 
-def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page, None, None]:
+def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page]:
     with ResultWaiter(reader.job_id, after_s=LISTEN_AFTER_S) as waiter:
         while True:
             page = reader.read()
@@ -148,7 +148,7 @@ def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page, None, No
                 this_thread.run_due_jobs()
 
 
-async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Page, None]:
+async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Page]:
     read = sync_to_async(reader.read)
     while True:
         page = await read()

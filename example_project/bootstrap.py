@@ -150,7 +150,7 @@ class Environment:
         """Return the saved state, or ``None`` if the environment is incomplete."""
         try:
             return State(**json.loads(self.state_file.read_text(encoding="utf-8")))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def write_state(self, state: State) -> None:

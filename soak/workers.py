@@ -209,6 +209,6 @@ def split_commands(text: str) -> list[list[str]]:
 def _group_exists(group: int) -> bool:
     try:
         os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):  # Another user's process may have reused the ID.
+    except ProcessLookupError, PermissionError:  # Another user's process may have reused the ID.
         return False
     return True

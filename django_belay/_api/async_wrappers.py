@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def make_async[**P, T](function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Return a coroutine function that calls ``function`` through ``sync_to_async()``."""
 
     @wraps(function)
@@ -24,7 +21,7 @@ def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     return call
 
 
-def make_async_method(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def make_async_method[**P, T](method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Like ``make_async()``, but look the method up on each call, so that an override is used."""
 
     @wraps(method)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TypeVar, cast
+from typing import cast
 
 from django.utils.functional import SimpleLazyObject
 
@@ -33,9 +33,6 @@ from django_belay.storage.base import Controlled, continuations
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 
 def get_row(job_id: int | str) -> Job:
@@ -200,7 +197,9 @@ def check_payload(payload: JSON) -> JSON:
     return validation.check_payload(payload, conf.get())
 
 
-def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = False) -> T | Deferred[T]:
+def submit[R, T](
+    write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = False
+) -> T | Deferred[T]:
     """Make a write, and return what ``then`` returns for its result.
 
     Inside ``atomic()``, a write that does not join the transaction returns a ``Deferred``. Outside it, a write
@@ -228,7 +227,7 @@ def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = F
     return posted.get() if posted.is_done else cast(T, SimpleLazyObject(posted.get))
 
 
-def _starts_work(write: writes.BaseWrite[R]) -> bool:
+def _starts_work[R](write: writes.BaseWrite[R]) -> bool:
     """Return whether a write makes a job run, which may need the work of earlier ``on_commit()`` callbacks."""
     if not isinstance(write, writes.Control):
         return isinstance(write, writes.RetryWorkflow)
@@ -237,7 +236,7 @@ def _starts_work(write: writes.BaseWrite[R]) -> bool:
     return isinstance(write.action, Retry | Unfreeze)
 
 
-def after_commit(
+def after_commit[T](
     work: Callable[[], T], *, description: str, run_first: bool = False, starts_work: bool = False
 ) -> T | Deferred[T]:
     """Run ``work`` now, or after the commit if the caller has an open transaction.

@@ -135,7 +135,7 @@ def _defines_jobs(file: Path) -> bool:
     try:
         source = file.read_bytes()
         nodes = list(ast.walk(ast.parse(source))) if b"django_belay" in source else []
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     imported = {}
     for node in nodes:

@@ -109,7 +109,7 @@ async def apoll_until_finished(job_id: int | str, timeout: Duration | None) -> J
     return await apoll_until("finish", partial(_poll, job_id), timeout)
 
 
-def poll_until(verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True) -> T:
+def poll_until[T](verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True) -> T:
     """Call ``poll`` until it returns anything but an unfinished job. ``verb`` names the awaited action."""
     job = None
     with ResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
@@ -128,7 +128,9 @@ def poll_until(verb: str, poll: Poll[T], timeout: Duration | None, *, is_notifie
     raise _timeout_error(waiter.job_id, verb, timeout)
 
 
-async def apoll_until(verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True) -> T:
+async def apoll_until[T](
+    verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True
+) -> T:
     """Async variant of ``poll_until()``."""
     job = None
     with AsyncResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:

@@ -100,7 +100,7 @@ def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
             approvals.reject(data["job"], **options)
     except InvalidAnswer:
         return _render(model_admin, request, job_only, answer)
-    except (ApprovalNotPending, JobNotFound):
+    except ApprovalNotPending, JobNotFound:
         reason = _explain_late_answer(data["job"], data["request"])
         model_admin.message_user(request, f"{_('Your answer was not saved.')} {reason}", messages.ERROR)
     except BelayError as error:

@@ -457,7 +457,7 @@ def _format_run(run: datetime, zone: str, now: datetime) -> str:
     """Format a run in the schedule's time zone, which can differ from the one that other pages use."""
     try:
         local = run.astimezone(find_zone(zone))
-    except (InvalidCron, OverflowError):
+    except InvalidCron, OverflowError:
         return format_timestamp(run, now)
     # The display formats omit seconds, which only an interval has.
     clock = formats.localize_input(local.time()) if local.second else formats.time_format(local)

@@ -45,5 +45,5 @@ def get_tab_count(model: type[ReadOnlyModel]) -> DisplayCount | None:
     """Return the count for a model's tab, or ``None`` if it has none or the storage is unavailable."""
     try:
         return _COUNTERS[model]() if model in _COUNTERS else None
-    except (BelayError, Error):
+    except BelayError, Error:
         return None

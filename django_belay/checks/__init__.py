@@ -254,7 +254,7 @@ def _may_have_unfinished_jobs(store: Path) -> bool:
             return True
         with closing(sqlite3.connect(f"{index.as_uri()}?mode=rw", uri=True)) as connection:
             return connection.execute(_UNFINISHED_SQL).fetchone() is not None
-    except (OSError, sqlite3.Error):
+    except OSError, sqlite3.Error:
         return True
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from django.conf import settings
 from django.core.signals import setting_changed
@@ -57,8 +57,6 @@ if TYPE_CHECKING:
 
 POSTGRES = "django_belay.storage.postgres"
 JOURNAL = "django_belay.storage.journal"
-
-OptionsT = TypeVar("OptionsT")
 
 
 def _read_listen_dsn(options: Section, key: str, default: None) -> str | None:
@@ -319,7 +317,7 @@ def _read_backend(storage: Section) -> str:
     return POSTGRES
 
 
-def _read_options(storage: Section, table: type[OptionsT]) -> OptionsT:
+def _read_options[OptionsT](storage: Section, table: type[OptionsT]) -> OptionsT:
     options = storage.section("OPTIONS")
     options.reject_unknown_keys(get_keys(table), code="E005")
     return table(**options.read(table))

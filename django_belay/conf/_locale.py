@@ -81,7 +81,7 @@ def _override(language: JSON, zone: JSON) -> Iterator[None]:
             _warn_once(f"Jobs with the unknown language {language!r:.60} run in the default language.")
         try:
             tzinfo = ZoneInfo(zone) if isinstance(zone, str) else timezone.get_fixed_timezone(zone)
-        except (TypeError, ValueError, LookupError, OSError, OverflowError):
+        except TypeError, ValueError, LookupError, OSError, OverflowError:
             _warn_once(f"Jobs with the unknown time zone {zone!r:.60} run in the default time zone.")
         else:
             stack.enter_context(timezone.override(tzinfo))

@@ -96,7 +96,7 @@ def _split_ciphertext(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:
         )
     try:
         raw = base64.b64decode(value[ENCRYPTED_MARKER], validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidInput("is not valid base64", path=f"input.{ENCRYPTED_MARKER}") from None
     header_size = _IV_BYTES + _TAG_BYTES
     if len(raw) < header_size:

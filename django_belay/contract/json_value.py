@@ -176,7 +176,7 @@ def _dump_fast(value: Any, max_depth: int) -> tuple[bytes, Any] | None:
         data = orjson.dumps(value, option=_OPTIONS)
         parsed = orjson.loads(data)
         is_exact = parsed == value
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return None
     return (data, parsed) if is_exact and is_within_depth(data, max_depth - 1) else None
 

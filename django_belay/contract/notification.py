@@ -46,7 +46,7 @@ def decode_notification(payload: str) -> Notification | None:
     try:
         value = json.loads(payload)
         json.dumps(value, ensure_ascii=False).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match value:
         case {"t": "p", "q": str(queue)}:

@@ -59,7 +59,7 @@ class _ProcessName:
                 try:
                     self._lock = _acquire(self._directory, self._name)
                     break
-                except (BlockingIOError, PermissionError):  # in use, or another user's files
+                except BlockingIOError, PermissionError:  # in use, or another user's files
                     if not (self._directory / f"{self._name}.lock").exists():
                         raise
         return self._name

@@ -249,7 +249,7 @@ def _available_frames(handle: JobHandle, cursor: _Cursor, published: bool) -> It
 
 
 async def _live_frames(
-    event_pages: AsyncGenerator[Page, None],
+    event_pages: AsyncGenerator[Page],
     cursor: _Cursor,
     slot: _StreamSlot,
     heartbeat: float,

@@ -118,7 +118,7 @@ class DjangoSession(CallersTransaction, Transaction):
                 else:
                     cursor.execute(statement(name), params)
                 return _fetch(cursor)
-        except (psycopg.Error, DjangoDatabaseError):
+        except psycopg.Error, DjangoDatabaseError:
             with _storage_errors():
                 raise
 

@@ -77,7 +77,7 @@ class StoreClient(JournalOperations):
         return atomic_step()
 
 
-def _forward(method: Callable[..., T]) -> Callable[..., T]:
+def _forward[T](method: Callable[..., T]) -> Callable[..., T]:
     @wraps(method)
     def forward(self: StoreClient, /, *args: Any, **kwargs: Any) -> T:
         return self.policy.run(Call(method, args, kwargs))

@@ -42,7 +42,7 @@ class WithheldResult(Deferred[list[T]]):
             self.run()
 
 
-def _reveal(shown: list[T], results: list[T]) -> list[T]:
+def _reveal[T](shown: list[T], results: list[T]) -> list[T]:
     shown[:] = results
     return shown
 

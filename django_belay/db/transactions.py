@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from typing import TypeVar
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay._compat.django import is_test_block, list_test_blocks
 from django_belay.exceptions import ConfigurationError
-
-T = TypeVar("T")
 
 # libpq's status of a failed transaction. A project without PostgreSQL may have no driver to import it from.
 _IN_ERROR = 3
@@ -68,7 +65,7 @@ class CallersTransaction:
             )
 
 
-def call_in_thread(function: Callable[[], T]) -> Future[T]:
+def call_in_thread[T](function: Callable[[], T]) -> Future[T]:
     """Start a function in a new thread, which has its own database connections."""
 
     def run() -> T:

@@ -6,20 +6,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TypeVar
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.run import Run, active_run
 from django_belay.engine.telemetry import describe_outage, job_log_fields, worker_log
 from django_belay.exceptions import JournalFull, Unavailable
 
-T = TypeVar("T")
-
 #: Shorter outages are not logged.
 LOG_AFTER_S = 1.0
 
 
-def retry_during_outage(run: Run, operation: Callable[[], T], *, timeout_s: float) -> T:
+def retry_during_outage[T](run: Run, operation: Callable[[], T], *, timeout_s: float) -> T:
     """Call a storage operation, retrying while the storage backend is unavailable.
 
     The operation must be safe to repeat, because it may have succeeded although its response was lost.
@@ -54,7 +51,7 @@ def is_disk_full(error: Exception) -> bool:
     return isinstance(error, JournalFull) and error.refusal == "insufficient_space"
 
 
-def wait_for_disk_space(write: Callable[[], T]) -> T:
+def wait_for_disk_space[T](write: Callable[[], T]) -> T:
     """Call ``write``. In a job, repeat it until there is room or the run is interrupted."""
     backoff = None
     with ExitStack() as stack:

@@ -30,6 +30,6 @@ def _can_pass(codec: InputCodec, name: str, value: object) -> bool:
     try:
         if name in codecs:  # The arguments of a task are not validated.
             codecs[name].encode(value)
-    except (JsonError, InvalidInput):
+    except JsonError, InvalidInput:
         return False
     return True

@@ -136,7 +136,7 @@ def text_codec(
             raise wrong_type_error(value, f"{name} as a string")
         try:
             return parse(value)
-        except (ValueError, InvalidOperation):
+        except ValueError, InvalidOperation:
             raise JsonError(f"the string is not a valid {name}") from None
 
     return TypeCodec(name, encode, decode, frozenset({"str"}))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import SimpleNamespace
@@ -15,12 +15,8 @@ from django_belay.exceptions import ConfigurationError
 
 
 def read_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return a signature. Unlike ``inspect.signature()`` on Python 3.14, allow undefined names."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+    """Return a signature whose annotations may have undefined names."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def resolve_annotation(

@@ -56,7 +56,7 @@ def _get_offset(value: datetime) -> str:
 def _load_zone(key: str) -> ZoneInfo:
     try:
         return ZoneInfo(key)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         message = "has a time zone that this machine doesn't know. Install or upgrade the tzdata package."
         raise InvalidInput(message, path="input") from None
 
@@ -96,7 +96,7 @@ def _convert(value: Any, convert: _Convert) -> Any:
 def _convert_all(values: Any, convert: _Convert) -> list[Any] | None:
     """Return the converted values, or ``None`` if none has changed."""
     converted = [item if type(item) in _SCALARS else _convert(item, convert) for item in values]
-    return None if all(map(is_, converted, values)) else converted
+    return None if all(map(is_, converted, values, strict=False)) else converted
 
 
 def _convert_named(values: Mapping[str, Any], convert: _Convert) -> dict[str, Any]:

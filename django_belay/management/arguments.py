@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from copy import copy
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 from django.utils.timezone import get_current_timezone
@@ -27,8 +27,6 @@ from django_belay import conf, parsing
 from django_belay._api import queue_names
 from django_belay.parsing.ids import parse_id_file
 from django_belay.utils.printable import printable
-
-ValueT = TypeVar("ValueT")
 
 #: Indentation, escapes and UTF-16 can make a file this many times larger than the stored JSON.
 MAX_EXPANSION = 16
@@ -118,7 +116,7 @@ class _ChoiceLists(tuple[str, ...]):
         return isinstance(value, list)
 
 
-def typed(parse_text: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
+def typed[ValueT](parse_text: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
     """Adapt a parsing function for the ``type`` parameter of ``add_argument()``."""
 
     def convert(text: str) -> ValueT:
@@ -162,7 +160,7 @@ def add_list(parser: CommandParser, flag: str, *, help: str, **options: Any) -> 
     parser.add_argument(flag, help=text, **{"action": "append", **options})
 
 
-def parse(label: str, parse_text: Callable[[Any], ValueT], text: str | bytes) -> ValueT:
+def parse[ValueT](label: str, parse_text: Callable[[Any], ValueT], text: str | bytes) -> ValueT:
     """Apply a parsing function, and raise a ``CommandError`` that names the argument if it fails."""
     try:
         return parse_text(text)

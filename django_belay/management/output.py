@@ -225,7 +225,7 @@ def format_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[
     """Return the lines of a table with a header and aligned columns."""
     table = [list(columns), *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]
+    return ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in table]
 
 
 def summarize_task(job: dict[str, Any]) -> dict[str, Any]:

@@ -183,7 +183,7 @@ class ReleaseCheck:
             if history.version is None:  # Only this SDK writes headers. Another may still know the kind.
                 raise _Skipped(NOT_REPLAYABLE) from None
             return _UNREGISTERED
-        except (ForeignReservedStep, NotReplayable, PayloadErased):
+        except ForeignReservedStep, NotReplayable, PayloadErased:
             raise _Skipped(NOT_REPLAYABLE) from None
 
     def _count(self, job: Job, difference: str | None) -> None:

@@ -52,7 +52,7 @@ def run(main: Callable[[], int | None]) -> NoReturn:
 
             importer.install()
         django.setup()
-    except (ImportError, ImproperlyConfigured, ConfigurationError):
+    except ImportError, ImproperlyConfigured, ConfigurationError:
         _restart_through_program()
         raise
     if program.project and program.project != describe_project():
@@ -126,7 +126,7 @@ def _run_program() -> None:
             runpy.run_module(program.module, run_name=program.name, alter_sys=True)
         else:
             runpy.run_path(program.file, run_name=program.name)
-    except (Exception, SystemExit):  # It may need a port or a lock that the parent holds.
+    except Exception, SystemExit:  # It may need a port or a lock that the parent holds.
         if settings.configured:
             raise
         logger.warning(

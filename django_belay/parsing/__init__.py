@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 from zoneinfo import ZoneInfo, available_timezones
 
 from django_belay.contract import json_encoding
@@ -24,7 +24,6 @@ from django_belay.contract.money import MAX_BIGINT, to_micros
 from django_belay.exceptions import BelayError
 from django_belay.utils.masking import mask_secrets
 
-ChoiceT = TypeVar("ChoiceT", bound=str)
 Warn = Callable[[str], None]
 
 # ASCII whitespace, no-break spaces, the zero-width space and the byte order mark.
@@ -115,7 +114,7 @@ def parse_list(text: str) -> list[str]:
     return list(dict.fromkeys(items))
 
 
-def parse_choice(text: str, choices: Collection[ChoiceT]) -> ChoiceT:
+def parse_choice[ChoiceT: str](text: str, choices: Collection[ChoiceT]) -> ChoiceT:
     """Return the choice that the text spells."""
     word = clean(text).casefold()
     for choice in choices:

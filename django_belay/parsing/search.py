@@ -121,7 +121,7 @@ def _read_json(text: str) -> list[Any]:
     try:
         value = loads(text.encode())
         check_json(value)
-    except (JsonError, InvalidInput):
+    except JsonError, InvalidInput:
         return []
     return [value]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import or_
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db.models import F, Q, QuerySet, TextField, Value
 from django.db.models.functions import Cast, Concat
@@ -29,10 +29,10 @@ ERROR_KEYS: Final = ("type", "error", "reason")
 _PAYLOADS: Final = ("input", "meta")
 _NAMES: Final = ("kind", "queue", "wf_name", "cron_name")
 
-JobsT = TypeVar("JobsT", bound=QuerySet[Any])
 
-
-def filter_terms(jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = True) -> JobsT:
+def filter_terms[JobsT: QuerySet[Any]](
+    jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = True
+) -> JobsT:
     """Return the jobs that match all terms. Inputs, metadata and errors match only if ``with_payloads``."""
     for term in read_terms(terms):
         conditions = list(_match_values(term)) if term.name and with_payloads else []

@@ -154,7 +154,7 @@ def _encode(value: Any) -> object:
     if issubclass(cls, (dict, list)):
         try:
             text = json.dumps(value)
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             return _encode(OMITTED)
         if json.loads(text) == value:
             return ["json", text]

@@ -109,5 +109,5 @@ def parse_utc_timestamp(text: JSON) -> datetime | None:
     try:
         timestamp = datetime.fromisoformat(text)
         return timestamp.astimezone(UTC) if timestamp.tzinfo is not None else None
-    except (TypeError, ValueError, OverflowError):  # Conversion to UTC can overflow in years 1 and 9999.
+    except TypeError, ValueError, OverflowError:  # Conversion to UTC can overflow in years 1 and 9999.
         return None

@@ -160,7 +160,7 @@ def _verify_checksum(path: Path) -> None:
 def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
     try:
         line = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         line = None
     if not isinstance(line, dict):
         if number == 1:

@@ -252,7 +252,7 @@ class Cluster:
         try:
             pid = int((self.data / "postmaster.pid").read_text().partition("\n")[0])
             return pid if str(self.data) in psutil.Process(pid).cmdline() else None
-        except (OSError, ValueError, psutil.Error):
+        except OSError, ValueError, psutil.Error:
             return None
 
     def _ensure_runnable(self) -> None:
@@ -260,7 +260,7 @@ class Cluster:
             return
         try:
             self._run(self.installation / "bin" / "postgres", "--version")
-        except (ClusterError, OSError):  # Typically, the wheel is under /root and not accessible.
+        except ClusterError, OSError:  # Typically, the wheel is under /root and not accessible.
             self.installation = _copy_installation(self.installation, self.base / "wheel")
 
     def _initialize(self) -> None:

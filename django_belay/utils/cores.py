@@ -12,10 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 # The cores of a thread that is waiting, and those of one that is not.
 _masks: tuple[set[int], set[int]] | None = None
@@ -38,7 +35,7 @@ def is_saturated() -> bool:
     return _masks is not None and _is_saturated
 
 
-def wait(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def wait[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function that releases the GIL, on this process's core if it has one."""
     masks = _masks
     if masks is None:

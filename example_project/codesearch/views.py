@@ -40,7 +40,7 @@ def decide(request: HttpRequest, version_id: int) -> HttpResponse:
         return HttpResponseBadRequest("decision must be 'approve' or 'discard'.", content_type="text/plain")
     try:
         DECISIONS[decision](version.job_id, by=request.user)
-    except (ApprovalNotPending, JobNotFound):
+    except ApprovalNotPending, JobNotFound:
         [build] = get_statuses([version])
         messages.error(request, f"Index {version.pk} is not waiting for approval ({build.status}).")
     else:

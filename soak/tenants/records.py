@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TypeVar
 
 #: The second release's limit is this many times the first's.
 RAISE_FACTOR = 2
@@ -52,15 +51,12 @@ class Run:
     errors: int = 0
 
 
-Entry = TypeVar("Entry", Request, Run)
-
-
 def append(directory: Path, entry: Request | Run) -> None:
     with _get_path(directory, type(entry)).open("ab", buffering=0) as file:
         file.write(json.dumps(asdict(entry)).encode() + b"\n")
 
 
-def read(directory: Path, entry_type: type[Entry]) -> list[Entry]:
+def read[Entry: (Request, Run)](directory: Path, entry_type: type[Entry]) -> list[Entry]:
     """Return the complete entries of a log in order of time."""
     path = _get_path(directory, entry_type)
     lines = path.read_text().split("\n")[:-1] if path.exists() else []

@@ -104,7 +104,7 @@ class Site:
                 connection.request("POST", f"/{page}", json.dumps(arguments))
                 with connection.getresponse() as response:
                     body = response.read()
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return None, None
         return response.status, json.loads(body) if response.status == 200 else None
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 
-T = TypeVar("T")
 
-
-def map_concurrently(function: Callable[..., T], *iterables: Iterable[Any]) -> list[T]:
+def map_concurrently[T](function: Callable[..., T], *iterables: Iterable[Any]) -> list[T]:
     """Apply ``function`` like ``map()``, but start all calls at once in separate threads."""
     calls = list(zip(*iterables, strict=True))
     barrier = threading.Barrier(len(calls))

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import psycopg
 
@@ -21,7 +21,6 @@ from django_belay.storage.postgres.store import PostgresStore
 Operation: TypeAlias = Callable[[Storage], object]
 Choose: TypeAlias = Callable[[int], int]  # Takes the number of options and returns an index.
 
-T = TypeVar("T")
 
 COUNT_BLOCKED_SQL = "SELECT count(DISTINCT pid) FROM pg_locks WHERE NOT granted"
 POLL_INTERVAL_S = 0.001
@@ -203,7 +202,7 @@ class Interleaver:
                     self.trace.append(DEADLOCK)
 
 
-def every_order(run: Callable[[Choose], T]) -> Iterator[T]:
+def every_order[T](run: Callable[[Choose], T]) -> Iterator[T]:
     """Call ``run`` once for every possible sequence of choices and yield its results."""
     path: list[int] = []
     while True:

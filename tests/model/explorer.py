@@ -31,7 +31,7 @@ class Exploration(Generic[World]):
     final_worlds: frozenset[World]
 
 
-def explore(
+def explore[World: Hashable](
     start: World,
     moves: Callable[[World], Iterable[tuple[str, World]]],
     *,
@@ -77,7 +77,9 @@ def explore(
     return Exploration(len(order), frozenset(final_worlds))
 
 
-def _build_trace(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
+def _build_trace[World: Hashable](
+    world: World, came_from: dict[World, tuple[World, str] | None]
+) -> list[str]:
     trace = []
     while (step := came_from[world]) is not None:
         world, line = step

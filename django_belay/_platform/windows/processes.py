@@ -134,7 +134,7 @@ def is_in_session(pid: int) -> bool:
         # Callers look for descendants, so there is no need to read the memory of older processes.
         is_younger = process.create_time() >= psutil.Process().create_time()
         return is_younger and _read_session(process) == os.environ.get(_SESSION_VARIABLE)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 

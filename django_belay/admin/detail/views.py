@@ -122,7 +122,7 @@ def _filtered_jobs(model_admin: JobAdmin, request: HttpRequest) -> JobListQueryS
     """Return the jobs that match the preserved changelist filters."""
     try:
         return model_admin.get_selection(request, request.GET.get("_changelist_filters", "")).queryset
-    except (IncorrectLookupParameters, SuspiciousOperation):  # The URL was edited by hand.
+    except IncorrectLookupParameters, SuspiciousOperation:  # The URL was edited by hand.
         return model_admin.get_queryset(request)
 
 

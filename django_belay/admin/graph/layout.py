@@ -55,7 +55,7 @@ class Layout(Generic[Key]):
     rows: float
 
 
-def arrange(keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key]:
+def arrange[Key: Hashable](keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key]:
     """Compute a position for each node and a route for each edge.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from django_belay import conf
@@ -22,8 +22,6 @@ from django_belay.storage.base import Storage
 
 #: The first 32 bits of the task IDs that are derived from jobs.
 _DERIVED_PREFIX = 0x0000BE1A
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,12 +62,12 @@ def find_job(storage: Storage, task_id: str) -> Job | None:
         return storage.find_by_unique_key(unique_key(task_id))
     try:
         job = storage.get_job(UUID(task_id).int % 2**63)
-    except (JobNotFound, ValueError):
+    except JobNotFound, ValueError:
         job = None
     return job if job and derive_task_id(job) == task_id else storage.find_by_unique_key(unique_key(task_id))
 
 
-def with_storage(operation: Callable[[Storage], T]) -> T:
+def with_storage[T](operation: Callable[[Storage], T]) -> T:
     """Call a storage operation. In a task, it uses a connection of the worker process."""
     run = current_task_run.get()
     if run is None:
@@ -83,7 +81,7 @@ def with_storage(operation: Callable[[Storage], T]) -> T:
         )
 
 
-def call_with_usable_connection(function: Callable[[], T]) -> T:
+def call_with_usable_connection[T](function: Callable[[], T]) -> T:
     """Call a function, in another thread if this one's database connection cannot be used.
 
     Celery allows calls from an event loop, which the ORM rejects, and from a transaction that has failed.

@@ -138,7 +138,7 @@ def _is_storable(name: str, value: object) -> bool:
         return True
     try:
         json.dumps(value)
-    except (TypeError, ValueError):  # RabbitMQ accepts such an option, for example one for a router.
+    except TypeError, ValueError:  # RabbitMQ accepts such an option, for example one for a router.
         logger.warning("The task option %r is not in request.properties, because it is not JSON data.", name)
         return False
     return True

@@ -52,7 +52,7 @@ class _AgentRun(Resource):
             task.get_loop().call_soon_threadsafe(task.cancel)
 
 
-def run_blocking(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run_blocking[T](function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Await a function from a job's synchronous code."""
     run, agent_run = require_job_run().run, _AgentRun()
 

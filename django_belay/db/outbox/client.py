@@ -86,7 +86,7 @@ class OutboxResult(JoiningDeferred[T]):
         if self.response is None:
             try:
                 self._outbox.call_owner(partial(self._outbox.fetch, self))
-            except (BelayError, Error):
+            except BelayError, Error:
                 self.delay()
                 return
         # A delayed write keeps its sender, because the owner may still read a direct request that timed out.
@@ -97,7 +97,7 @@ class OutboxResult(JoiningDeferred[T]):
         """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
         try:
             result = self._outbox.apply_or_store(row.chain, row.entry, row.now, is_late=True)
-        except (Unavailable, JournalError):
+        except Unavailable, JournalError:
             raise  # The write is not stored and may not have been applied, so the caller must know.
         except BelayError as error:
             self.response = None, encode_error(error)

@@ -134,7 +134,7 @@ class _Reads(JournalOperations):
             return jobs
         for write, at in self._list_writes(cursor, mentioning=[value, *REVIVING_NAMES]):
             if isinstance(write, Enqueue) and not jobs:
-                new_jobs = map(partial(_build_job, at), write.ids, write.jobs)
+                new_jobs = map(partial(_build_job, at), write.ids, write.jobs, strict=False)
                 if found := [job for job in new_jobs if getattr(job, column) == value]:
                     return found
             elif jobs and write.may_start(value):

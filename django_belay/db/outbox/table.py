@@ -307,7 +307,7 @@ def _read(alias: str, sql: str, *params: Any) -> list[Any]:
     connection = connections[alias]
     try:
         return _query(alias, sql, *params)
-    except (InterfaceError, OperationalError):
+    except InterfaceError, OperationalError:
         is_joined = connection.in_atomic_block or not connection.autocommit
         if is_joined or connection.connection is None or connection.is_usable():
             raise

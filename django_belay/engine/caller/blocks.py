@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, ParamSpec
-
-P = ParamSpec("P")
+from typing import Any
 
 
-def block(function: Callable[P, Generator[None, None, None]]) -> Callable[P, _Block]:
+def block[**P](function: Callable[P, Generator[None]]) -> Callable[P, _Block]:
     """Make a context manager from a generator that does not suppress exceptions.
 
     ``contextmanager`` assigns to ``__traceback__``, which fails if an exception is a frozen dataclass.
@@ -19,7 +17,7 @@ def block(function: Callable[P, Generator[None, None, None]]) -> Callable[P, _Bl
 class _Block:
     __slots__ = ("_generator",)
 
-    def __init__(self, generator: Generator[None, None, None]) -> None:
+    def __init__(self, generator: Generator[None]) -> None:
         self._generator = generator
 
     def __enter__(self) -> None:

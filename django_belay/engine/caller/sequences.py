@@ -233,7 +233,7 @@ class CallSequence:
         return current_sequence.set(self)
 
     @block
-    def entered(self) -> Generator[None, None, None]:
+    def entered(self) -> Generator[None]:
         token = self.enter()
         try:
             yield

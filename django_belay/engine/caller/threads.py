@@ -121,7 +121,7 @@ class Starter(NamedTuple):
             return await function()
 
     @block
-    def _joined(self) -> Generator[None, None, None]:
+    def _joined(self) -> Generator[None]:
         with ExitStack() as stack:
             values: dict[ContextVar[Any], object] = {_is_in_call: True}
             job_run = self.threads.begin_call(self.sequence.parents)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from types import MethodType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from django_belay.engine.caller.sequences import current_sequence, get_caller
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def must_await(method: F) -> F:
+def must_await[F: Callable[..., Any]](method: F) -> F:
     return cast(F, update_wrapper(_Method(method), method))
 
 

@@ -365,7 +365,7 @@ class DurableRun:
         )
 
     @block
-    def in_step(self, sequence: CallSequence, invocation: Invocation) -> Generator[None, None, None]:
+    def in_step(self, sequence: CallSequence, invocation: Invocation) -> Generator[None]:
         """Enter the sequence of a step's function."""
         calls = self.calls
         if self._failures:

@@ -222,7 +222,7 @@ class Runner:
             return _load(job_run) or park_again(job_run)
         except Snooze as snooze:  # The step history has a foreign reserved step.
             return Snoozed(until=snooze.until, is_declined=isinstance(snooze, Decline))
-        except (BelayError, Interrupt):
+        except BelayError, Interrupt:
             return None
 
     def _run_user_code(self, job_run: DurableRun) -> Any:

@@ -205,7 +205,7 @@ class IsolatedExecutor:
         try:
             if process.wait_until_ready(run, START_S):
                 return process
-        except (EOFError, OSError):
+        except EOFError, OSError:
             run.status = process.wait_for_exit()
             raise
         if run.pending is None:

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from types import NoneType
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Cancelled, Continued, Failed, Frozen, Outcome, Retried, Succeeded
@@ -19,8 +19,6 @@ from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import SchemaMissing, Unavailable
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.rollups import HOUR, MINUTE, RETENTION_S, TOTAL, Rollup, RollupStore
-
-T = TypeVar("T")
 
 FLUSH_S = 10.0
 #: A batch that could not be written for this long is dropped.
@@ -160,7 +158,7 @@ class StoringRecorder(Recorder):
     def prune(self, now: datetime) -> int:
         try:
             return self._store.prune(now=int(now.timestamp()))
-        except (SchemaMissing, Unavailable):  # The sweeper must not mistake a busy file for an outage.
+        except SchemaMissing, Unavailable:  # The sweeper must not mistake a busy file for an outage.
             return 0
 
     def _minute(self) -> int:
@@ -170,7 +168,7 @@ class StoringRecorder(Recorder):
         return int(self._clock.now().timestamp())
 
 
-def _take(items: list[T]) -> list[T]:
+def _take[T](items: list[T]) -> list[T]:
     """Remove and return the items of a list to which other threads may be appending."""
     taken = items[:]
     del items[: len(taken)]

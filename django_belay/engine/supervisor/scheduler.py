@@ -411,7 +411,7 @@ def _timing(entry: CronRow) -> JSON:
 def _has_slot(entry: CronRow, slot: datetime) -> bool:
     try:
         return get_timetable(entry.expression, entry.timezone).around(slot)[0] == slot
-    except (InvalidCron, OverflowError, ValueError):
+    except InvalidCron, OverflowError, ValueError:
         return False
 
 
@@ -421,7 +421,7 @@ def _read_timings(storage: Storage) -> _Timings | None:
         return None
     try:
         entries = {name: (timing, datetime.fromisoformat(since)) for name, timing, since in signal.payload}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return _Timings(signal.inserted_at, entries)
 

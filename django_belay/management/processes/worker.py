@@ -117,7 +117,7 @@ def run(sock: socket.socket, overrides: Overrides) -> int:
 def exit_if_misconfigured() -> Iterator[None]:
     try:
         yield
-    except (ConfigurationError, ImproperlyConfigured):
+    except ConfigurationError, ImproperlyConfigured:
         logger.exception("The worker process cannot start because of a configuration error.")
         sys.exit(EXIT_CONFIG)
 

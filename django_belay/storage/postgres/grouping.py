@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from django_belay.exceptions import Contended, StatementTimeout, Unavailable
 from django_belay.storage.postgres.session import Session
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 
 class GroupContended(Contended):
@@ -29,7 +25,7 @@ MIN_WAIT_MS = 50
 MIXED_WAIT_SHARE = 1 / 8
 
 
-def chunks(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def chunks[T](items: Sequence[T], size: int) -> list[Sequence[T]]:
     """Split ``items`` into consecutive chunks of at most ``size`` items."""
     return [items[start : start + size] for start in range(0, len(items), size)]
 
@@ -54,7 +50,7 @@ def create_wait_budget(session: Session) -> Callable[[], int | None]:
     return lambda: max(int((deadline - time.monotonic()) * 1000), MIN_WAIT_MS)
 
 
-def send_grouped(
+def send_grouped[R](
     groups: Sequence[Sequence[int]],
     send: Callable[[Sequence[int]], Mapping[int, R | Exception]],
     get_locks: Callable[[int], Hashable] = lambda index: None,

@@ -37,7 +37,7 @@ class PoolListener:
                         connection.is_listening = True
                         return None
                     arrived, fileno = decode_all(_collect(connection)), connection.fileno()
-            except (psycopg.Error, Unavailable):  # The pool's other users report the outage.
+            except psycopg.Error, Unavailable:  # The pool's other users report the outage.
                 self._closed.wait(max(0.0, deadline - time.monotonic()))
                 break
             remaining_s = deadline - time.monotonic()

@@ -13,7 +13,7 @@ from dataclasses import fields
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache, lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import orjson
 from psycopg import DataError, adapt, adapters
@@ -24,8 +24,6 @@ from psycopg.types.datetime import TimestamptzLoader
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Lease, flatten_text_array
 from django_belay.contract.json_value import loads
-
-T = TypeVar("T")
 
 EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
@@ -55,11 +53,11 @@ class _TimestampLoader(TimestamptzLoader):
     def load(self, data: Buffer) -> datetime:
         try:
             return _parse_timestamp(bytes(data))  # The fast path.
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             pass
         try:
             return super().load(data).astimezone(UTC)
-        except (DataError, OverflowError):
+        except DataError, OverflowError:
             return EARLIEST if _is_early(bytes(data)) else LATEST
 
 
@@ -107,7 +105,7 @@ def holder_params(lease: Lease) -> dict[str, Any]:
     return {"job_id": lease.job_id, "leased_by": lease.leased_by}
 
 
-def from_row(cls: type[T], row: Sequence[Any]) -> T:
+def from_row[T](cls: type[T], row: Sequence[Any]) -> T:
     """Build a dataclass from a row whose columns are in the order of its fields."""
     return cls(**dict(zip(_get_field_names(cls), row, strict=True)))  # type: ignore[arg-type]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import psycopg
 from psycopg import errors as pg
@@ -33,7 +33,6 @@ Rows: TypeAlias = list[tuple[Any, ...]]
 Run: TypeAlias = Callable[[str, Params], Rows]
 #: Returns the rows of a queued statement. If it has not been sent yet, this takes a round trip.
 Reply: TypeAlias = Callable[[], Rows]
-T = TypeVar("T")
 
 MAX_TRIES = 8
 
@@ -102,7 +101,7 @@ class StoreMixin:
     sweep: CompleteSweep
 
 
-def atomically(
+def atomically[T](
     session: Session, operation: Callable[[Transaction], T], *, retry_lock_timeout: bool = True
 ) -> T:
     """Run ``operation`` in a transaction, retrying after a deadlock or serialization failure.
@@ -120,7 +119,9 @@ def atomically(
     return run_with_retries(session, run_transaction, retry_lock_timeout=retry_lock_timeout)
 
 
-def run_with_retries(session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True) -> T:
+def run_with_retries[T](
+    session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True
+) -> T:
     """Run ``operation``, retrying after contention unless the caller has a transaction open.
 
     Single statements need this too. A client's statements use the database's default isolation level, and

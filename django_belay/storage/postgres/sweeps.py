@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import parse_job_scope
@@ -27,8 +27,6 @@ from django_belay.records.messages import Inbox, get_inbox_prefix
 from django_belay.records.reserved import DEBOUNCE_NEXT
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.session import Rows, Run
-
-T = TypeVar("T")
 
 #: The rows of each rotation that a periodic sweep reads.
 PAGE_SIZE = 200
@@ -237,7 +235,7 @@ class PartialSweep(CompleteSweep):
         after_id = self._cursors.get("new_held_jobs")
         params = {"after_id": after_id, "settled_at": self._now - MARGIN, "limit": MAX_CHANGES}
         [(self.next_cursors["new_held_jobs"], unique_keys, serial_keys)] = self._run("new_held_jobs", params)
-        return list(map(get_line, unique_keys, serial_keys))
+        return list(map(get_line, unique_keys, serial_keys, strict=False))
 
     def _get_time(self, statement: str) -> datetime:
         cursor = self._cursors.get(statement)
@@ -248,6 +246,6 @@ class PartialSweep(CompleteSweep):
         self.next_cursors[statement] = min(last_read or self._now, self._now - margin).isoformat()
 
 
-def _batch(candidates: Iterable[T | None]) -> list[Sequence[T]]:
+def _batch[T](candidates: Iterable[T | None]) -> list[Sequence[T]]:
     """Split the candidates into batches, without duplicates and ``None``."""
     return chunks([one for one in dict.fromkeys(candidates) if one is not None], BATCH_SIZE)

@@ -314,7 +314,7 @@ def test_retry_by_id_runs_the_failed_call_and_does_not_lose_an_equal_enqueue(cau
         charge() if has_undo else do("charge")
         try:
             RECORDED[cause](ctx)
-        except (ConnectionError, JobError):
+        except ConnectionError, JobError:
             later.enqueue("sync")
             do("delayed")
             raise

@@ -45,7 +45,7 @@ def handles(call=lambda ctx: do("after"), work=lambda ctx: ship(), error=None):
     def shape(ctx):
         try:
             work(ctx)
-        except (ConnectionError, JobError):
+        except ConnectionError, JobError:
             call(ctx)
             if error:
                 raise error  # noqa: B904 - the error has only a context

@@ -304,7 +304,7 @@ def test_concurrent_runs_that_start_in_another_order() -> None:
 
     async def program() -> list[str]:
         delays.reverse()
-        return await asyncio.gather(*map(serve, "ab", delays))
+        return await asyncio.gather(*map(serve, "ab", delays, strict=False))
 
     assert (finish(start(program)), script.requests) == (["a", "b"], 4)
 

@@ -56,7 +56,7 @@ class Page(BaseModel, Generic[T]):
 
 
 class Tree(BaseModel, extra="allow"):
-    children: list["Tree"] = []
+    children: list[Tree] = []
     note: str | None = None
 
 
@@ -68,7 +68,7 @@ class Owner:
 @pydantic.dataclasses.dataclass
 class Link:
     url: HttpUrl
-    next: "Link | None" = None
+    next: Link | None = None
 
 
 @pydantic.dataclasses.dataclass

@@ -62,7 +62,7 @@ async def yes_named_step_in_a_nested_function(ctx):
 def yes_cancel_by_attribute():
     try:
         work()
-    except (ValueError, exceptions.Cancel):
+    except ValueError, exceptions.Cancel:
         log()
 
 

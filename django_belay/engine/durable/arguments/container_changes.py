@@ -87,7 +87,9 @@ class Recorder:
         self.lost: list[tuple[str, object]] = []
         for key, snapshot in self._snapshots.items():
             now, before = read_items(snapshot.value) or {}, snapshot.contents
-            if list(now) != list(before) or not all(map(_is_same, now.values(), before.values())):
+            if list(now) != list(before) or not all(
+                map(_is_same, now.values(), before.values(), strict=False)
+            ):
                 made = len(self._made)
                 try:
                     patch = [

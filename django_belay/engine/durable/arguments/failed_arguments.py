@@ -68,7 +68,7 @@ def describe_arguments(invocation: Invocation, is_sensitive: IsSensitive = lambd
     parts = []
     try:
         kwargs = inspect.signature(function).bind(*args, **kwargs).arguments
-    except (TypeError, ValueError):  # Without their names, any of the positional arguments may be a secret.
+    except TypeError, ValueError:  # Without their names, any of the positional arguments may be a secret.
         parts = [f"<{type(value).__name__}>" for value in args]
     for name, value in kwargs.items():
         is_hidden = name in ignored or is_sensitive(function, name)

@@ -188,7 +188,7 @@ def _parse(code: CodeType) -> list[ast.Try | ast.TryStar] | None:
         lines, first = inspect.getsourcelines(code)
         # The first line allows an indented function, and the blank ones keep the line numbers.
         tree = _parse_source("".join(["if 1:" if lines[0][0].isspace() else "", "\n" * (first - 1), *lines]))
-    except (OSError, SyntaxError, TokenError):
+    except OSError, SyntaxError, TokenError:
         return [] if code.co_name == "<lambda>" else None
     names = {getattr(node, "name", "") for node in ast.walk(tree)}
     if not code.co_name.startswith("<") and (first != code.co_firstlineno or code.co_name not in names):

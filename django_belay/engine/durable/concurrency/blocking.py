@@ -22,7 +22,7 @@ from django_belay.storage.base.job_transaction import find_job_transaction
 T = TypeVar("T")
 
 
-def call_for_future(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def call_for_future[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a function, converting ``StopIteration`` to ``RuntimeError``.
 
     Python 3.11 cannot set ``StopIteration`` on an asyncio future, so the awaiting task would hang.
@@ -39,7 +39,7 @@ class Caller(Protocol):
     async def __call__(self, function: Callable[[], T], /) -> T: ...
 
 
-async def call_sync(function: Callable[[], T]) -> T:
+async def call_sync[T](function: Callable[[], T]) -> T:
     """Call a function in the thread that runs the job's ORM calls."""
     return await sync_to_async(call_for_future)(function)
 

@@ -203,9 +203,7 @@ class Coordinator:
         return not history.nested_in(step)
 
     @block
-    def _open_step(
-        self, name: str, record: str, task: asyncio.Task[Any] | None
-    ) -> Generator[None, None, None]:
+    def _open_step(self, name: str, record: str, task: asyncio.Task[Any] | None) -> Generator[None]:
         """Track a step until the job has observed its outcome. ``task`` is ``None`` in a thread."""
         self.activity.steps[name] = task
         self._open_records[record] += 1

@@ -112,5 +112,5 @@ def _add_codes(detail: Any, codes: Any) -> Any:
     if isinstance(detail, dict):
         return {key: _add_codes(item, codes[key]) for key, item in detail.items()}
     if isinstance(detail, list):
-        return list(map(_add_codes, detail, codes))
+        return list(map(_add_codes, detail, codes, strict=False))
     return sys.modules["rest_framework.exceptions"].ErrorDetail(detail, codes)

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.arguments.fingerprints import describe
 from django_belay.engine.durable.calls.identities import list_digests
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.short_calls import enqueues, legacy
-
-T = TypeVar("T")
 
 #: The handle of a large group is stored in pieces of this length, because a record has a limited size.
 _PIECE = 200
@@ -25,7 +23,7 @@ class Task(NamedTuple):
     arguments: object
 
 
-def send_once(
+def send_once[T](
     job_run: DurableRun,
     task: Task,
     send: Callable[[], T],

@@ -155,7 +155,7 @@ class ArgumentWatch:
     def _fits(self, header: Header, value: Any) -> bool:
         try:
             envelope.encode(header.wrap(value), limit=self._job_run.services.options.max_step_bytes)
-        except (StepTooLarge, envelope.EnvelopeError):
+        except StepTooLarge, envelope.EnvelopeError:
             return False
         return True
 

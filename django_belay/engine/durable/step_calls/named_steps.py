@@ -65,7 +65,7 @@ def _bind(
         for parameter, value in signature.bind(*args, **kwargs).arguments.items():
             is_rest = signature.parameters[parameter].kind is inspect.Parameter.VAR_KEYWORD
             values |= value if is_rest else {parameter: value}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # A built-in function has no signature, or a decorator supplies arguments.
         parameters = {"args"}
         values |= {"args": tuple(args), **kwargs} if args else kwargs

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from threading import Event
-from typing import TypeVar
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Signal
@@ -24,8 +23,6 @@ from django_belay.parsing.durations import Duration
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE, RETURNED
 from django_belay.storage.base import NewStep
-
-T = TypeVar("T")
 
 
 class MessageWait(SignalWait):
@@ -139,7 +136,7 @@ def reply(job_run: DurableRun, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-def send_once(
+def send_once[T](
     job_run: DurableRun,
     description: str,
     contents: list[str],

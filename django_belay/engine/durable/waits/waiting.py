@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from django_belay.engine.caller.sequences import get_caller
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
@@ -14,10 +13,8 @@ from django_belay.engine.durable.suspension import Wait, in_branch, leave_branch
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.exceptions import Park, Snooze
 
-T = TypeVar("T")
 
-
-def wait_for(job_run: DurableRun, create: Callable[[], Wait[T]]) -> T:
+def wait_for[T](job_run: DurableRun, create: Callable[[], Wait[T]]) -> T:
     """Return the result of a wait in synchronous code, or suspend the job."""
     with job_run.calls.durable():
         coordinator = job_run.find_thread_coordinator()
@@ -26,7 +23,7 @@ def wait_for(job_run: DurableRun, create: Callable[[], Wait[T]]) -> T:
         return coordinator.wait_in_thread(lambda: [_create_wait(job_run, create)]).result()  # type: ignore[return-value]
 
 
-async def wait_for_async(job_run: DurableRun, create: Callable[[], Wait[T]]) -> T:
+async def wait_for_async[T](job_run: DurableRun, create: Callable[[], Wait[T]]) -> T:
     """Return the result of a wait in async code. The job is suspended once no other task can continue."""
     coordinator = job_run.coordinator
     try:
@@ -45,7 +42,7 @@ async def wait_for_async(job_run: DurableRun, create: Callable[[], Wait[T]]) -> 
         raise
 
 
-def _create_wait(job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
+def _create_wait[T](job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
     job_run.calls.deferred.record_caught()
     cleanup = job_run.calls.cleanup
     is_requested = cleanup.is_requested  # If create() finds the request, the job parks and is cancelled.
@@ -66,14 +63,14 @@ def _create_wait(job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
         return wait
 
 
-def _finish_wait(job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
+def _finish_wait[T](job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
     wait = _create_wait(job_run, create)
     if not wait.is_recorded:
         end_first(job_run, [wait])
     return wait
 
 
-async def _finish_wait_async(job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
+async def _finish_wait_async[T](job_run: DurableRun, create: Callable[[], Wait[T]]) -> Wait[T]:
     """Like ``_finish_wait()``, but do not occupy a thread while waiting in place."""
 
     def start() -> tuple[Wait[T], object]:

@@ -269,7 +269,7 @@ def decode_catalog(data: bytes) -> tuple[dict[str, Entry], CompanionEntry | None
     """Parse a backup catalog. Return its entries, keyed by relative path, and that of its companion."""
     try:
         content: Any = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise journal_error("argument", "invalid_catalog", "json") from None
     keys = _build_catalog({}, synced=False, filesystem="").keys()
     if not isinstance(content, dict) or content.keys() != keys or content["version"] != 1:

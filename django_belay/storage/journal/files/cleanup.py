@@ -33,7 +33,7 @@ def remove_previous_generation(root: Directory, generation: Generation) -> bool:
                 return False
         disk.rmdir(generation.epochs, name, "reclaim.epoch.rmdir")
         disk.fsync_dir(generation.epochs, "reclaim.epochs.fsync_dir")
-    except (OSError, JournalError):
+    except OSError, JournalError:
         return False
     return True
 

@@ -128,14 +128,14 @@ def decode_body(body: bytes) -> Any:
     try:
         if orjson.dumps(content := orjson.loads(body)) == body:
             return content
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+    except orjson.JSONDecodeError, orjson.JSONEncodeError:
         pass
     try:
         text = body.decode()
         content = _JSON.decode(text)
         if "\\u" in text:  # Reject escaped lone surrogates, which could not be encoded again.
             json.dumps(content, ensure_ascii=False).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise journal_error("invalid_payload", "invalid_extension", "json") from None
     return content
 

@@ -7,13 +7,11 @@ from contextlib import closing, suppress
 from dataclasses import fields
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django_belay.contract.json_value import loads
 
 from .statements import FORMAT, statement
-
-T = TypeVar("T")
 
 _JSON: Final = frozenset({"input", "meta", "wf_deps", "wf_ignore", "errors", "payload"})
 _TIMES: Final = frozenset(
@@ -25,7 +23,7 @@ class NotIndexed(Exception):
     """The index is missing or unreadable, belongs to another store, or cannot answer the question."""
 
 
-def read_records(path: Path, store: str, record: type[T], name: str, *params: Any) -> tuple[list[T], int]:
+def read_records[T](path: Path, store: str, record: type[T], name: str, *params: Any) -> tuple[list[T], int]:
     """Run a packaged query on the index of the store with this ID, or raise ``NotIndexed``.
 
     Also return the number of the last row of the outbox that the records certainly include.

@@ -163,7 +163,7 @@ class JournalDirectory:
         """Return the identity of the journal's database, which is empty if none is recorded."""
         try:
             return frozenset((self.directory / _DATABASE_FILE).read_text("ascii", "replace").splitlines())
-        except (FileNotFoundError, NotADirectoryError, PermissionError):  # Opening the store reports these.
+        except FileNotFoundError, NotADirectoryError, PermissionError:  # Opening the store reports these.
             return frozenset()
 
     def save_database_identity(self, identity: frozenset[str]) -> None:
@@ -177,7 +177,7 @@ class JournalDirectory:
         """Return when the store was last restored without its database, in milliseconds, or else 0."""
         try:
             return int((self.directory / _RESTORE_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def save_restore_time(self, now_ms: int) -> None:
@@ -249,7 +249,7 @@ class JournalDirectory:
     def _check_ownership(self, path: Path) -> None:
         try:
             info = path.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         except PermissionError as error:
             raise ConfigurationError(
@@ -379,7 +379,7 @@ class JournalDirectory:
         try:
             status = json.loads((self.run / _STATUS_FILE).read_bytes())
             return {"pid": status["pid"], "doing": status["doing"], **status}
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return None
 
     def open_log(self) -> int:

@@ -55,7 +55,7 @@ def decode_error(data: Any, fallback: str) -> Exception:
                     _RESULTS.from_json(results),
                     {int(index): decode_error(failure, fallback) for index, failure in failures},
                 )
-            except (TypeError, ValueError):  # Includes DecodeError.
+            except TypeError, ValueError:  # Includes DecodeError.
                 pass
     return StorageError(fallback)
 

@@ -52,7 +52,7 @@ class Peer:
             if self.hello is None and not sockets.finish_accept(self.connection):
                 return True
             data = self.connection.recv(_READ_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return True
         if not data:
             return False
@@ -83,7 +83,7 @@ class Peer:
         while self._send_buffer:
             try:
                 sent = self.connection.send(self._send_buffer[0])
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 if self._send_deadline is None:
                     self._send_deadline = time.monotonic() + STALL_TIMEOUT_S
                 return False

@@ -106,7 +106,7 @@ class Projection:
         """Run a statement that does not need to see the pending rows."""
         try:
             return self._execute(name, *parameters)
-        except (UnicodeEncodeError, OverflowError):  # No entry can match a value that SQLite cannot store.
+        except UnicodeEncodeError, OverflowError:  # No entry can match a value that SQLite cannot store.
             return []
 
     def _execute(self, name: str, *parameters: Any) -> list[Any]:

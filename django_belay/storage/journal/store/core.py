@@ -119,7 +119,7 @@ def build_definition(row: Row) -> JobDefinition | None:
             timeout_ms=MAX_TIMEOUT_MS,
             scheduled_at=None if ready_at == inserted_at else ready_at,
         )
-    except (JournalError, UnicodeEncodeError):
+    except JournalError, UnicodeEncodeError:
         return None
 
 
@@ -198,7 +198,7 @@ def _build_success_events(job: CoreJob, after: Row, at: int) -> list[Payload] | 
         try:
             value: Value = loads(data)
             encode_value(value, RESULT_LIMITS)
-        except (JsonError, JournalError, UnicodeEncodeError):  # The result is not a valid Store-v2 value.
+        except JsonError, JournalError, UnicodeEncodeError:  # The result is not a valid Store-v2 value.
             return None
         events.append(
             ResultRecorded(at=at, expected_revision=job.revision + 1, job_id=job.job_id, result=value)

@@ -59,7 +59,7 @@ class InsertOperations(ReadOperations):
             existing_ids: list[int | None] = [None] * len(marks)
             if self._is_resent:
                 existing_ids = find_marked(self.memory.state.list_job_ids, marks, since_ms=txn.now_ms)
-            inserted = list(map(Inserter(txn).add, jobs, existing_ids, marks))
+            inserted = list(map(Inserter(txn).add, jobs, existing_ids, marks, strict=False))
             self.capacity.check_inserts(txn)
             return inserted
 

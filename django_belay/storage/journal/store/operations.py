@@ -106,7 +106,9 @@ class Operations:
             self.journal.wait(*self._written)
 
 
-def locked(method: Callable[Concatenate[S, Transaction, P], T]) -> Callable[Concatenate[S, P], T]:
+def locked[S: "Operations", **P, T](
+    method: Callable[Concatenate[S, Transaction, P], T],
+) -> Callable[Concatenate[S, P], T]:
     """Run a method under the journal's lock, and pass it a transaction that is never committed."""
 
     @wraps(method)

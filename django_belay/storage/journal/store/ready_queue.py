@@ -10,7 +10,7 @@ import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from django_belay.contract.admission import Partition, admit_under_global_limit
 
@@ -18,7 +18,6 @@ from .row import Row
 
 # priority, ready_at with nulls first, order, id
 Entry: TypeAlias = tuple[int, int, int, int]
-_Item = TypeVar("_Item", Entry, tuple[Entry, str])
 _NULL: Final = -(2**63)
 
 
@@ -33,7 +32,7 @@ def make_entry(row: Row) -> Entry:
     return (row["priority"], _NULL if ready_at is None else ready_at, row["order"] or 0, row["id"])
 
 
-def _walk(heap: list[_Item]) -> Iterator[_Item]:
+def _walk[Item: (Entry, tuple[Entry, str])](heap: list[Item]) -> Iterator[Item]:
     """Yield the items of a heap in order, without changing it."""
     candidates = [(heap[0], 0)] if heap else []
     while candidates:

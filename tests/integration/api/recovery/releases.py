@@ -59,7 +59,7 @@ class Release:
 
     number: int
     scopes: dict[str, list[Line]]
-    guarded_from: "Release | None" = None
+    guarded_from: Release | None = None
 
     @classmethod
     def create(cls, random):
