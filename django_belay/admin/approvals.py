@@ -102,7 +102,8 @@ def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
         return _render(model_admin, request, job_only, answer)
     except ApprovalNotPending, JobNotFound:
         reason = _explain_late_answer(data["job"], data["request"])
-        model_admin.message_user(request, f"{_('Your answer was not saved.')} {reason}", messages.ERROR)
+        refusal = _("Your answer was not saved.")
+        model_admin.message_user(request, f"{refusal} {reason}", messages.ERROR)
     except BelayError as error:
         answer.add_error(None, str(error))
         return _render(model_admin, request, job_only, answer)
