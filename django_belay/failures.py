@@ -233,7 +233,7 @@ def _read_children(jobs: Any, parent_ids: Sequence[int], limit: int | None) -> I
         yield from (child for child in children if get_first_id(child) not in handled)
 
 
-def read_failed_ids(value: bytes | None) -> list[int]:
+def read_failed_ids(value: bytes | memoryview | None) -> list[int]:
     """Return the IDs in a ``CHILD_FAILURES`` record. An erased one has none."""
-    outcomes = unwrap(envelope.decode_or_opaque(value and bytes(value)))
+    outcomes = unwrap(envelope.decode_or_opaque(None if value is None else bytes(value)))
     return [outcome["job_id"] for outcome in outcomes] if isinstance(outcomes, list) else []

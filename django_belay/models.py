@@ -81,7 +81,7 @@ class ReadOnlyQuerySet(UncachedQuerySet):
         return self.filter(**{f"{field_name}__range": (EARLIEST, LATEST)})
 
 
-replace_internal_writes(ReadOnlyQuerySet, ReadOnlyQuerySet.update)
+replace_internal_writes(ReadOnlyQuerySet, ReadOnlyQuerySet._reject_write)
 
 
 class _UncachedModel(models.Model):

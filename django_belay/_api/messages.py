@@ -146,12 +146,12 @@ def _find_recipient(inbox: Inbox) -> Job | None:
 
 
 def check_address(address: int | str) -> int | str:
-    address = resolve_lazy(address)
-    if isinstance(address, str):
-        check_json(address, path="unique key")
+    resolved: int | str = resolve_lazy(address)
+    if isinstance(resolved, str):
+        check_json(resolved, path="unique key")
     else:
-        control.check_id(address)
-    return address
+        control.check_id(resolved)
+    return resolved
 
 
 def send(to: int | str, payload: JSON = None, *, key: str | None = None) -> Receipt:

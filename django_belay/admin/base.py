@@ -159,7 +159,7 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "original": title,
             "opts": self.opts,
             "has_view_permission": True,
-            "media": forms.Media(css=self.Media.css),
+            "media": forms.Media(css={**self.Media.css}),
             "navigation": self.get_navigation(request),
             "absent_owner": db.describe_absent_owner,
             # Selects the breadcrumbs and styles of a change form instead of those of a changelist.

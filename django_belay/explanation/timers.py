@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -41,7 +41,7 @@ class Delay:
     rate: str | None = None
 
 
-def get_until(row: dict[str, Any]) -> datetime | None:
+def get_until(row: Mapping[str, Any]) -> datetime | None:
     """Return the end of a sleep or of a step's backoff, from a row whose ``content`` is the stored value."""
     if row["content"] is None or envelope.is_etf(bytes(row["content"])):
         return None
@@ -70,7 +70,7 @@ def read_delays(jobs: Sequence[Job]) -> defaultdict[int, Delay]:
     return delays
 
 
-def _is_due_at(row: dict[str, Any], due: datetime) -> bool:
+def _is_due_at(row: Mapping[str, Any], due: datetime) -> bool:
     until = get_until(row)
     return until is not None and is_same_time(until, to_utc(due))
 

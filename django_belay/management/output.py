@@ -46,7 +46,7 @@ class Result(Protocol):
 class _StandardOutput(OutputWrapper):
     """Raises ``BrokenPipeError`` for a closed pipe, which Windows reports as ``EINVAL``."""
 
-    def write(self, *args: Any, **kwargs: Any) -> None:
+    def write(self, *args: Any, **kwargs: Any) -> None:  # type: ignore[override]  # As in Django.
         self._call(super().write, *args, **kwargs)
 
     def flush(self) -> None:

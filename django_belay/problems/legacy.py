@@ -21,6 +21,6 @@ def read_bookings(limit: StepLimit, now: datetime) -> list[datetime]:
         scope=BOOKING_SCOPE, name__startswith=limit.identity
     )
     payloads = signals.order_by("-inserted_at").values_list("payload", flat=True)[:MAX_BOOKINGS]
-    ends = {one["job"]: from_ms(one["until"]) for one in payloads if one["until"] > to_ms(now)}
+    ends = {one["job"]: from_ms(one["until"]) for one in payloads if one and one["until"] > to_ms(now)}
     unfinished = stored_jobs().filter(pk__in=ends, finished_at=None).values_list("pk", flat=True)
     return [ends[job_id] for job_id in unfinished]

@@ -69,7 +69,7 @@ def _get_signals(scope: str) -> QuerySet[Signal]:
 def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Rate]]:
     lines = _get_signals(LINE_SCOPE).exclude(payload__name__in=names)
     removed: dict[str, Sequence[Rate]] = {}
-    for line in lines.values_list("payload", flat=True):
+    for line in filter(None, lines.values_list("payload", flat=True)):
         limit = StepLimit.from_signature(line["name"], line["signature"], line["key_hash"])
         removed[limit.name] = [replace(quota.rate, per_key=limit.is_per_key) for quota in limit.quotas]
     return removed

@@ -47,9 +47,8 @@ class _StoredTaskError(TaskError):
     def exception_class(self) -> type[BaseException]:
         # A copy has only the fields.
         path, bases = self.exception_class_path, getattr(self, "_belay_bases", ())
-        return _find_exception(path) or _build_stand_in(
-            path, tuple(filter(None, map(_find_exception, bases)))
-        )
+        found: list[Any] = [cls for name in bases if (cls := _find_exception(name))]
+        return _find_exception(path) or _build_stand_in(path, *found)
 
 
 def _find_exception(path: str) -> type[BaseException] | None:
@@ -60,7 +59,7 @@ def _find_exception(path: str) -> type[BaseException] | None:
 
 
 @lru_cache
-def _build_stand_in(path: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
+def _build_stand_in(path: str, *bases: type[BaseException]) -> type[BaseException]:
     module, _, name = path.rpartition(".")
     try:
         return type(name, bases or (Exception,), {"__module__": module})

@@ -37,7 +37,7 @@ def get_text(params: QueryDict, name: str) -> str:
 def load_last_errors(ids: Sequence[int]) -> dict[int, dict[str, Any]]:
     """Return the texts of each job's last error, by job ID."""
     parts = {key: LastError(current_errors(), part=key) for key in ("type", "error", "detail", "traceback")}
-    return {row["pk"]: row for row in Job.objects.filter(pk__in=ids).order_by().values("pk", **parts)}
+    return {row["pk"]: dict(row) for row in Job.objects.filter(pk__in=ids).order_by().values("pk", **parts)}
 
 
 def select_groups(request: HttpRequest, run: ActionRun) -> JobListQuerySet:

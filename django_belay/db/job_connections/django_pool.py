@@ -41,7 +41,7 @@ def configure_pools(options: Mapping[str, float], *, overrides: bool) -> None:
         if not pool or connections[alias].vendor != "postgresql":
             continue
         own = ({} if pool is True else dict(pool)) | {"max_size": get_max_size(database)}
-        merged = {**own, **options} if overrides else {**options, **own}
+        merged: dict[str, Any] = {**own, **options} if overrides else {**options, **own}
         database["OPTIONS"] = {**database["OPTIONS"], "pool": merged}
         if created := pools.find_pool(connections[alias]):
             connections[alias].close()

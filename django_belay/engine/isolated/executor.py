@@ -227,8 +227,8 @@ class IsolatedExecutor:
             if (timeout_s := run.definition.options.timeout) is not None:
                 self._start_timeout(run, timeout_s)
             started = time.perf_counter()
-            acks: list[Ack]
-            acks, wants_reply, is_reusable = process.receive(run)
+            report: tuple[list[Ack], bool, bool] = process.receive(run)
+            acks, wants_reply, is_reusable = report
             run.end()
             duration_s = time.perf_counter() - started
             if is_reusable:

@@ -125,7 +125,8 @@ def _list_held(value: Any) -> list[object]:
     attributes = read_attributes(value) | _read_slots(value)
     fields = read_items(value) or {}
     if is_model(value):  # Replace its state with the related instances that it has loaded.
-        attributes |= attributes.pop("_state").fields_cache
+        state: Any = attributes.pop("_state")
+        attributes |= state.fields_cache
     return [item for name, item in attributes.items() if name not in fields]
 
 

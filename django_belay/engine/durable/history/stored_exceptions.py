@@ -248,7 +248,8 @@ def _build(cls: Any, data: dict[str, JSON]) -> Exception:
         base = cls
         while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
             base = base.__base__
-        error = base.__new__(cls)
+        create: Callable[[type], Exception] = base.__new__
+        error = create(cls)
     for name, value in stored.items():
         with suppress(Exception):
             BaseException.__setattr__(error, name, _decode(value, error))
