@@ -16,14 +16,17 @@ concurrency:
 
 jobs:
   tests:
-    name: Python ${{ matrix.python }}
+    name: Python ${{ matrix.python }}, Django ${{ matrix.django }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        # constraints.txt selects Django 5.2, 6.0 and then 6.1 for these versions.
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14"]
+        django: ["5.2", "6.0", "6.1"]
+        include:
+          - python: "3.15"
+            django: "6.1"
     steps:
       - uses: actions/checkout@v5
         with:
@@ -34,10 +37,17 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
+      - uses: dtolnay/rust-toolchain@stable  # Builds orjson, which has no wheel for 3.15.
+        if: matrix.python == '3.15'
+      - name: Install the locked dependencies, with this version of Django
+        run: |
+          grep -vE '^(django|django-unfold)==' constraints.txt >"$RUNNER_TEMP/constraints.txt"
+          python3 -m venv .venv/ci
+          .venv/ci/bin/pip install -c "$RUNNER_TEMP/constraints.txt" -e '.[test]' 'django==${{ matrix.django }}.*'
       # Tests that need the contracts' vectors are skipped, because the vectors are not in the repository.
       # The runner has Docker, which the tests would otherwise prefer to the embedded server.
       - name: Run the merge tier
-        run: python3 -m tests --postgres=embedded --tier=merge --suite=core --suite=postgres --suite=journal --suite=older
+        run: .venv/ci/bin/python -m tests --no-venv --postgres=embedded --tier=merge --suite=core --suite=postgres --suite=journal --suite=older
 
   postgresql:
     name: PostgreSQL 17
@@ -49,7 +59,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: mamba-org/setup-micromamba@v2
@@ -66,7 +76,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Run the quick tier
@@ -81,20 +91,16 @@ jobs:
           tests/projects/test_preload.py::test_every_process_comes_from_one_load
 
   windows:
-    name: Windows, Python ${{ matrix.python }}
+    name: Windows
     runs-on: windows-latest
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Start the runner's PostgreSQL server
@@ -116,7 +122,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Create the development environment

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     # .ci/run installs Debian 12's packages. --init reaps the processes that the tests kill.
     container:
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --init --shm-size=1g
     timeout-minutes: 180
     steps:

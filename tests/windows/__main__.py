@@ -21,7 +21,7 @@ from django_belay.testing.postgres import PostgresServer, find_postgres
 
 from .project import ROOT, WINE_NOISE
 
-VERSION = "3.12"
+VERSION = "3.14"
 CACHE = (ROOT / ".venv" / "windows").resolve()
 PYTHON, PREFIX = CACHE / f"python{VERSION}", CACHE / "wine"
 

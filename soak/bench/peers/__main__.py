@@ -17,13 +17,13 @@ from soak.bench.peers.scenarios import SCENARIOS
 from soak.bench.site import ROOT
 
 PAGES = ROOT / "docs/internals"
-IS_SUPPORTED = "import sys; print(sys.version_info >= (3, 12))"
+IS_SUPPORTED = "import sys; print(sys.version_info >= (3, 14))"
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m soak.bench.peers", description=__doc__)
     add = parser.add_argument
-    add("--python", default=sys.executable, help="the interpreter for all systems, 3.12 or later")
+    add("--python", default=sys.executable, help="the interpreter for all systems, 3.14 or later")
     add("--postgres", type=int, metavar="MAJOR", help="an installed version instead of the embedded one")
     add(
         "--only",
@@ -58,7 +58,7 @@ def parse_arguments() -> argparse.Namespace:
         if not args.results.exists():
             parser.error(f"There are no saved results in {args.results}.")
     elif not shutil.which(args.python) or output(args.python, "-c", IS_SUPPORTED) != "True":
-        parser.error("The peers need Python 3.12 or later. Choose an interpreter with --python.")
+        parser.error("The peers need Python 3.14 or later. Choose an interpreter with --python.")
     elif any(case.needs_redis for case in cases) and not shutil.which("redis-server"):
         parser.error("These scenarios need redis-server on PATH.")
     return args
