@@ -29,9 +29,10 @@ class ChunkRun(Run):
     Attributes:
         members: The jobs that have the same environment as the first one.
         later: The other jobs. They run in the same slot, after this call.
+        left_out: The outcomes of the members that are kept out of the call, and that it therefore cannot affect.
     """
 
-    __slots__ = ("later", "members")
+    __slots__ = ("later", "left_out", "members")
 
     def __init__(self, runs: list[Run]) -> None:
         # A job in the default environment never waits for another call, so its lease needs no allowance for that.
@@ -45,6 +46,7 @@ class ChunkRun(Run):
                 member.definition = secret
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
+        self.left_out: dict[Run, BaseException] = {}
         self.later = [run for run in runs if get_environment(run.job) != environment]
         # If two members share an ID, the earlier one has lost its lease.
         latest = {member.job.id: member for member in members}
@@ -56,21 +58,25 @@ class ChunkRun(Run):
     def leases(self) -> list[Lease]:
         return [member.lease for member in self.members]
 
+    @property
+    def leases_at_work(self) -> list[Lease]:
+        return [member.lease for member in self._list_in_call()]
+
     def begin(self) -> None:
         super().begin()
-        for member in self.members:
+        for member in self._list_in_call():
             member.has_begun = True
 
-    def list_in_call(self) -> list[Run]:
+    def _list_in_call(self) -> list[Run]:
         """Return the members whose outcome depends on the call."""
-        return [member for member in self.members if not (member.has_ended or member.is_interrupted)]
+        return [member for member in self.members if not (member in self.left_out or member.is_interrupted)]
 
     def interrupt_member(self, lease: LeaseKey, reason: Interruption) -> None:
         """Interrupt one job, and stop the call once all of its jobs have been interrupted."""
         for member in (*self.members, *self.later):
             if member.lease.key == lease:
                 member.interrupt(reason)
-        if all(member.is_interrupted or member.has_ended for member in self.members):
+        if not self._list_in_call():
             self.interrupt(reason)
 
 

@@ -122,7 +122,6 @@ class Run(Interruptible):
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
-        is_bystander: Whether its chunk is interrupted because another of the chunk's jobs was cancelled.
         prefetched_steps: The step history, if the worker has already read it.
         unrecorded_rules: The rules that the step history must state with its first record. See ``records/run_rules.py``.
         steps_with_timeout: The names of the steps with a timeout that the run has started.
@@ -146,7 +145,6 @@ class Run(Interruptible):
         "definition",
         "expects_result",
         "in_place_s",
-        "is_bystander",
         "is_first",
         "job",
         "keeps_process",
@@ -180,7 +178,7 @@ class Run(Interruptible):
         self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0
         self.log: RunLog | None = None
-        self.is_bystander = self.keeps_process = self.expects_result = self._was_waiting = False
+        self.keeps_process = self.expects_result = self._was_waiting = False
         self.observer: RunObserver | None = None
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
@@ -193,6 +191,11 @@ class Run(Interruptible):
     def leases(self) -> Sequence[Lease]:
         """The job's lease, or one lease per job for a chunk."""
         return (self.lease,)
+
+    @property
+    def leases_at_work(self) -> Sequence[Lease]:
+        """The leases of the jobs whose work an interruption would stop."""
+        return self.leases
 
     @property
     def waited_s(self) -> float:

@@ -394,3 +394,71 @@ def test_shutdown_ends_jobs_with_one_attempt_only_if_their_code_is_at_work(proje
         project.log()
     )
     assert "refund" not in project.notes()
+
+
+# The worker checks all of its runs at once, so when it stops witness(), it has seen the earlier requests too.
+CHUNKS = """
+from django_belay import Chunk
+
+def pause():
+    note("paused")
+    wait_for("go")
+
+@job(queue="load", chunk=Chunk(size=3, gather=10))
+def load(ctx, items: list[dict]):
+    with transaction.atomic():
+        for index, item in enumerate(items):
+            query("INSERT INTO loaded VALUES (%s)", item["number"])
+            ctx.succeed(index)
+            if index == 0:
+                pause()
+
+@job(queue="mail", chunk=Chunk(size=3, gather=10))
+def mail(items: list[dict]):
+    for index, item in enumerate(items):
+        note(f"mailed {item['number']}")
+        if index == 0:
+            pause()
+
+@job
+def witness():
+    note("watching")
+    try:
+        wait_for("never")
+    finally:
+        note("stopped")
+"""
+
+
+def interrupt_in_chunk(project, kind, numbers):
+    """Interrupt some jobs of a running chunk of three, and return the final states of all three."""
+    project.create(CHUNKS, QUEUES={"default": 1, "load": 1, "mail": 1})
+    project.sql("CREATE TABLE loaded (number integer)")
+    ids = project.python(f"print(*({kind}.enqueue(number=number).id for number in range(3)))").split()
+    worker = project.start_worker("--until-empty")
+    project.until(lambda: "paused" in project.notes())
+    project.manage("belay_jobs", "cancel", *(ids[number] for number in numbers), "--interrupt")
+    if len(numbers) < len(ids):
+        witness = project.python("print(witness.enqueue().id)")
+        project.until(lambda: "watching" in project.notes())
+        project.python(f"get_job({witness}).cancel(interrupt=True)")
+        project.until(lambda: "stopped" in project.notes())
+        project.write("go")
+    assert worker.wait(60) == 0
+    return [job["state"] for job in project.jobs()[:3]]
+
+
+@both_storages
+@pytest.mark.parametrize(
+    ("numbers", "state", "rows"), [([2], "succeeded", [(0,), (1,), (2,)]), ([0, 1, 2], "cancelled", [])]
+)
+def test_jobs_of_an_interrupted_chunk_succeed_only_with_their_rows(project, numbers, state, rows):
+    assert interrupt_in_chunk(project, "load", numbers) == [state] * 3
+    assert project.sql("SELECT number FROM loaded ORDER BY number") == rows
+
+
+@both_storages
+def test_interrupting_one_job_of_a_chunk_repeats_no_work(project):
+    states = interrupt_in_chunk(project, "mail", [2])
+    assert [note for note in project.notes() if "mailed" in note] == ["mailed 0", "mailed 1", "mailed 2"]
+    assert states == ["succeeded"] * 3

@@ -130,10 +130,6 @@ class ChunkContext:
         """Return each job's outcome, given the exception that the function raised. Internal."""
         return [self._outcomes.get(index, error) for index in range(len(self.jobs))]
 
-    def successes_or(self, error: BaseException) -> list[ItemOutcome]:
-        """Return each job's outcome after an interruption, which may have caused any failure. Internal."""
-        return [outcome if isinstance(outcome, Result) else error for outcome in self.endings_after(error)]
-
     def _parse_return_value(self, returned: object) -> list[ItemOutcome]:
         if returned is None:
             return [Result(None)] * len(self.jobs)

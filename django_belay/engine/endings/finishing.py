@@ -35,7 +35,7 @@ from django_belay.engine.limits.debits import refund_unstarted
 from django_belay.engine.run import Decline, Interrupted, Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, lease_log, outcome_name, worker_log
-from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Snooze, Timeout
+from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.inputs import encode_result
 from django_belay.records.messages import CONTINUED, Continuation
 from django_belay.records.unfreezing import is_early_error
@@ -128,11 +128,8 @@ class Finisher:
             return []
         duration_s = time.perf_counter() - started - run.in_place_s
         for result in results:
-            if result.run.is_bystander:
-                if isinstance(result.error, Interrupted):
-                    result.error = Snooze(self._services.clock.now())
             # The code may have caught the interruption, or raised its query's error instead.
-            elif run.pending is Interrupted:
+            if result.run.pending is Interrupted:
                 result.error = Cancel(CANCEL_REQUESTED)
             # An event loop reports a timeout, a shutdown or a lost lease as a cancellation.
             elif isinstance(result.error, CancelledError) and run.pending is not None:

@@ -16,16 +16,13 @@ _DETAIL: Final = "Its worker shut down before it finished. It has max_attempts=1
 
 def find_ending(run: Run, services: Services) -> Ending | None:
     """Return the ending of a crash for a job that a shutdown has stopped midway, unless it may start again."""
-    if not run.is_midway or may_restart(run, services):
+    job, definition = run.job, run.definition
+    if not run.is_midway or job.attempt < job.max_attempts:
+        return None
+    if definition.extension or job.kind.startswith(CLEANUP):
+        return None
+    # An operator's retry raises the row's max_attempts.
+    if 1 not in (job.max_attempts, definition.options.max_attempts or services.options.max_attempts):
         return None
     now = services.clock.now()
-    return Ending(failure=named_entry(LEASE_EXPIRED, attempt=run.job.attempt, at=now, detail=_DETAIL))
-
-
-def may_restart(run: Run, services: Services) -> bool:
-    """Return whether a job's code may run again after it was stopped midway."""
-    job, definition = run.job, run.definition
-    if job.attempt < job.max_attempts or definition.extension or job.kind.startswith(CLEANUP):
-        return True
-    # An operator's retry raises the row's max_attempts.
-    return 1 not in (job.max_attempts, definition.options.max_attempts or services.options.max_attempts)
+    return Ending(failure=named_entry(LEASE_EXPIRED, attempt=job.attempt, at=now, detail=_DETAIL))

@@ -86,6 +86,11 @@ class DecidedRun(Run):
     def leases(self) -> Sequence[Lease]:
         return self.original.leases
 
+    def get_error(self, member: Run) -> BaseException:
+        """Return a member's outcome. A job that was left out of its chunk's call keeps its own."""
+        left_out = self.original.left_out if isinstance(self.original, ChunkRun) else {}
+        return left_out.get(member, self.error)
+
 
 class Runner:
     """Runs jobs inside their middleware, then submits and returns their acks."""
@@ -170,7 +175,7 @@ class Runner:
         with hooks.around_attempt(run.job):
             if isinstance(run, DecidedRun):
                 run.original.stop_resources()
-                results = [AttemptResult(member, error=run.error) for member in run.members]
+                results = [AttemptResult(member, error=run.get_error(member)) for member in run.members]
                 return self.finisher.finish(run, results, started=run.started)
             self.open_log(run)
             if isinstance(run, ChunkRun):
@@ -295,9 +300,9 @@ class Runner:
         outcomes = {
             member: self._hold_back(member, cancelled) or self._decode_item(member) for member in members
         }
-        for member, outcome in outcomes.items():
-            if not isinstance(outcome, Result):
-                member.end()
+        run.left_out = {
+            member: outcome for member, outcome in outcomes.items() if not isinstance(outcome, Result)
+        }
         valid = [
             (member, outcome.value) for member, outcome in outcomes.items() if isinstance(outcome, Result)
         ]
@@ -350,7 +355,11 @@ class Runner:
         except BaseException as error:
             run.end()
             outcomes = context.endings_after(error)
-        return context.successes_or(Interrupted(CANCEL_REQUESTED)) if run.pending is Interrupted else outcomes
+        if (
+            run.pending is Interrupted
+        ):  # It may have rolled back the work of a job that is marked as succeeded.
+            return [Cancel(CANCEL_REQUESTED) for _ in valid]
+        return outcomes
 
     def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
         arguments = (context, items) if run.definition.takes_context else (items,)

@@ -6,8 +6,6 @@ from time import monotonic
 
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Awaiting
-from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.endings.shutdown import may_restart
 from django_belay.engine.isolation import IsolatedRun, RevocationNotice
 from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
@@ -46,24 +44,11 @@ class Interruptions:
         for task in signalled:
             task.send(RevocationNotice())
         for run in runs:
-            if requested.issuperset(run.leases) or (
-                isinstance(run, ChunkRun) and self._spare_others(run, requested)
-            ):
+            leases = run.leases_at_work
+            if leases and requested.issuperset(leases):  # A chunk continues while any of its jobs is wanted.
                 run.read_cancel_reason(self._services.storage)
                 self._found.add(run)
                 self._watchdog.add(run, 0, Interrupted)
-
-    def _spare_others(self, chunk: ChunkRun, requested: set[Lease]) -> bool:
-        """Return whether to interrupt a chunk for some of its jobs. If so, mark the others to run again."""
-        in_call = chunk.list_in_call()
-        cancelled = {member for member in in_call if member.lease in requested}
-        if not (
-            cancelled and all(may_restart(one, self._services) for one in in_call if one not in cancelled)
-        ):
-            return False
-        for member in chunk.members:
-            member.is_bystander = member not in cancelled
-        return True
 
     def _find_requests(
         self, leases: list[Lease], tasks: dict[IsolatedRun, Awaiting]

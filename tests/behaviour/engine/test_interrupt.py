@@ -7,6 +7,8 @@ import gc
 import threading
 import time
 import weakref
+from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 
@@ -17,13 +19,18 @@ from django_belay.contract.outcome import Cancelled
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.worker import interruptions, timeouts
 from django_belay.registry import Chunk
-from tests.behaviour.operations import ack_job, add
+from tests.behaviour.operations import ack_job
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 pytestmark = pytest.mark.merge
 
 STOP = Cancel(reason="enough", interrupt=True)
 seen: list[str] = []
+
+
+@dataclass
+class Page:
+    number: int = 0
 
 
 @pytest.fixture(autouse=True)
@@ -272,29 +279,31 @@ def test_request_does_not_outlive_a_retry(make_child):
     assert seen == ["work", "survived"]
 
 
-@pytest.mark.parametrize("reaction", ["raises", "returns", "fails its items"])
-def test_interrupted_chunk_runs_its_other_jobs_again(make_child, reaction):
-    def handle(ctx, items):
-        if len(items) == 1:
-            return seen.append(ctx.id)
+@pytest.mark.parametrize("reaction", ["raises", "returns", "does not stop"])
+def test_interrupted_chunk_cancels_only_the_jobs_in_its_call(make_child, reaction):
+    def handle(ctx, items: list[Page]):
         ctx.succeed(0)
         try:
             spin()
         except exceptions.Cancel:
             if reaction == "raises":
                 raise
-            if reaction == "fails its items":
-                ctx.fail_item(2, "The query was cancelled.")
+        while reaction == "does not stop" and not released.is_set():
+            with suppress(exceptions.Cancel):
+                released.wait(DEADLINE_S)
 
-    worker = make_child(lambda: None)
-    worker.bench.define(handle, "c", chunk=Chunk(size=3, gather=0.1))
-    ids = add(worker.bench.storage, worker.bench.clock, 3, kind="c", max_attempts=2)
-    worker.start()
-    eventually(lambda: seen)
-    control(worker, STOP, ids[1])
-    assert [finish(worker, pk)[0] for pk in ids] == ["succeeded", "cancelled", "succeeded"]
-    other = worker.bench.storage.get_job(ids[2])
-    assert (seen, other.attempt, other.errors) == (["work", other.id], 1, [])
+    released = threading.Event()
+    worker = make_child(lambda: None, max_timeout_grace_s=0.1 if reaction == "does not stop" else DEADLINE_S)
+    worker.bench.define(handle, "c", chunk=Chunk(size=3, gather=DEADLINE_S))
+    left_out = worker.add(kind="c", input={"number": "one"}, max_attempts=1)
+    ids = worker.add(kind="c"), start(worker, kind="c")
+    control(worker, STOP, *ids)
+    try:
+        assert [finish(worker, pk) for pk in ids] == [("cancelled", {"reason": "enough"})] * 2
+        state, error = finish(worker, left_out)
+        assert (state, error.get("type")) == ("failed", "django_belay.exceptions.InvalidInput")
+    finally:
+        released.set()
 
 
 def test_job_that_is_cancelled_while_its_chunk_fills_is_left_out(make_child):
@@ -316,10 +325,10 @@ def test_job_that_is_cancelled_while_its_chunk_fills_is_left_out(make_child):
     assert seen == [second]
 
 
-def test_chunk_continues_for_a_job_that_must_not_run_twice(make_child):
+def test_chunk_is_interrupted_once_all_of_its_jobs_are(make_child):
     worker = make_child(lambda: None)
     worker.bench.define(lambda items: spin(), "c", chunk=Chunk(size=2, gather=DEADLINE_S))
-    first, second = worker.add(kind="c"), start(worker, kind="c", max_attempts=1)
+    first, second = worker.add(kind="c"), start(worker, kind="c")
     control(worker, STOP, first)
     linger("")
     assert (worker.state(first), worker.state(second)) == ("running", "running")
