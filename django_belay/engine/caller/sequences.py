@@ -214,6 +214,10 @@ class CallSequence:
             yield sequence
             sequence = sequence.outer
 
+    def name_task(self, name: str) -> str:
+        """Return the path that the next task with this name would get."""
+        return join_path(self.path, f"{name}[{self.counts.get(name, 0) + 1}]")
+
     def add_task(self, name: str) -> CallSequence:
         """Return a sequence for the next task with this name."""
         path = join_path(self.path, f"{name}[{self.count(name)}]")

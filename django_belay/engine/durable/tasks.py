@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextvars import Context, ContextVar
 from types import BuiltinMethodType
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import asgiref.sync
 
@@ -19,6 +19,8 @@ from django_belay.engine.durable.interrupts import is_handling_interrupt, starte
 # This becomes the current sequence at the task's first @step call. Until then, ctx calls ignore it.
 _task_sequence: ContextVar[CallSequence | None] = ContextVar("belay_task_sequence", default=None)
 _tracked_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+#: The paths that the task of a coroutine may not take. It is then named after the coroutine, not the one that it holds.
+reserved_paths: WeakKeyDictionary[Any, Container[str]] = WeakKeyDictionary()
 # The most event loop iterations to allow for a job's reaction.
 _MAX_ITERATIONS = 100
 
@@ -43,7 +45,11 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
         if inherited is None or not inherited.numbers_tasks:
             return lazy(loop, coroutine, **options)
         create, named = (original, coroutine) if inherited.is_legacy else (lazy, event_loop.unwrap(coroutine))
-        sequence = find_sequence(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
+        outer = find_sequence(inherited)
+        if named is not coroutine and outer.name_task(_get_name(named)) in reserved_paths.get(coroutine, ()):
+            sequence = outer.add_task(_get_name(coroutine))
+        else:
+            sequence = outer.add_task(_get_name(named))
         sequence.unawaited.hand_over(coroutine)
         sequence.unawaited.hand_over(named)
         token, handler_token = _task_sequence.set(sequence), started_by_handler.set(is_handling_interrupt())
@@ -57,6 +63,10 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
 
     _tracked_loops.add(loop)
     loop.set_task_factory(factory)
+
+
+def _get_name(coroutine: object) -> str:
+    return getattr(coroutine, "__name__", "task").strip("_")
 
 
 def _is_tracked(sequence: CallSequence, loop: asyncio.AbstractEventLoop) -> bool:
@@ -104,7 +114,7 @@ def find_all(root: CallSequence) -> set[asyncio.Task[Any]]:
     """Like ``list_tasks()``, but also search a loop that the job has started, which has no task factory."""
     loop = asyncio.get_running_loop()
     others = set() if _is_tracked(root, loop) else asyncio.all_tasks() - {asyncio.current_task()}
-    return {*list_tasks(root, loop), *(task for task in others if _is_in(root, event_loop.get_context(task)))}
+    return {*list_tasks(root, loop), *(task for task in others if _is_in(root, task.get_context()))}
 
 
 def find_contexts(root: CallSequence) -> list[Context]:
@@ -127,7 +137,7 @@ def is_needed(root: CallSequence, task: asyncio.Task[Any]) -> bool:
 
 def get_path(task: asyncio.Task[Any]) -> str:
     """Return a task's name in the step history, or an empty string if it got none when it was created."""
-    sequence = event_loop.get_context(task).get(_task_sequence)
+    sequence = task.get_context().get(_task_sequence)
     return sequence.path if sequence else ""
 
 
@@ -177,7 +187,7 @@ def find_timeouts(
     for timer in event_loop.index_timers(asyncio.get_running_loop()).values() if among is None else among:
         if timer.cancelled():
             continue
-        context = event_loop.get_context(timer)
+        context = timer.get_context()
         if _is_in(root, context) and (not root.is_legacy or event_loop.is_asyncio_timeout(timer)):
             sequence, inner = context[current_sequence] or root, context.get(_task_sequence) or root
             task = event_loop.find_timed_task(timer, inner.owner)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -61,7 +60,7 @@ def test_tasks_get_their_own_values_in_any_order(driver):
     assert {"process[1]/new_id#1", "process[2]/new_id#1"} <= set(driver.names)
 
 
-def test_task_of_a_step_counts_under_its_released_name(driver):
+def test_task_of_a_step_counts_like_any_other(driver):
     async def fetch():
         return await work("b")
 
@@ -79,7 +78,7 @@ def test_task_of_a_step_counts_under_its_released_name(driver):
     assert {"fetch[2]/work#1", "run_async[2]/work#1"} <= set(driver.names)
 
 
-def test_task_of_a_rate_limited_step_counts_under_its_released_name(driver):
+def test_task_of_a_rate_limited_step_counts_like_any_other(driver):
     async def fetch():
         return await work("b")
 
@@ -91,7 +90,7 @@ def test_task_of_a_rate_limited_step_counts_under_its_released_name(driver):
         await asyncio.gather(guard(fetch()), fetch())
 
     driver.deploy(job, rates={"crm": (Rate(allowed=9, period_s=1),)}).finish()
-    assert f"fetch[{1 if sys.version_info < (3, 13) else 2}]/work#1" in driver.names
+    assert "fetch[2]/work#1" in driver.names
 
 
 def test_uncaught_failure_is_retried_although_other_tasks_continued(driver):

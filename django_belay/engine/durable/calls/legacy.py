@@ -1,12 +1,13 @@
 """The matching of calls that only the stored step histories of earlier releases need.
 
 The first release did not link a step to the waits inside it. Version 1 of the rules identified an enqueue by its whole
-row, and a ``ctx.now()`` call by its callers' bytecode. Releases up to 1.5 didn't record which calls a handler made.
+row, and a ``ctx.now()`` call by its callers' bytecode. Releases up to 1.5 didn't record which calls a handler made,
+and also ran on Python 3.11 to 3.13, where some tasks had other names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
@@ -16,9 +17,10 @@ from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import earlier
 from django_belay.engine.durable.calls.handlers import Entrance
-from django_belay.engine.durable.history.earlier_calls import Kind
+from django_belay.engine.durable.history.earlier_calls import Kind, is_ahead
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
+from django_belay.engine.durable.tasks import find_sequence, reserved_paths
 from django_belay.engine.options import MetaSource
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records import run_rules, unfreezing
@@ -100,6 +102,38 @@ def find_old_call(calls: Calls, sequence: CallSequence, step: str) -> str | None
     ahead = index.ahead(Kind.STEP, Kind.CHILD, Kind.MESSAGE) if later else ()
     header = next((history.headers[call.record] for call in ahead if call.name == later), None)
     return later if header is None or header.version < 3 else None
+
+
+def keep_task_name(coroutine: object, paths: set[str]) -> None:
+    """Keep the task of a rate-limited step from taking the name of a task that has records, since it has none itself.
+
+    Before Python 3.13, it was counted as ``run_async`` even if the step received a coroutine.
+    """
+    reserved_paths[coroutine] = paths
+
+
+def iter_missing_tasks(calls: Calls, paths: Iterable[str]) -> Iterator[str]:
+    """Yield the paths of the tasks that a run under 1.5 or earlier has created, and that the caller hasn't."""
+    if calls.history.is_older_than(3) and not calls.cleanup.is_requested:
+        chain = list(find_sequence(calls.sequence).chain())
+        yield from (path for path in paths if any(path != one.path and is_ahead(path, one) for one in chain))
+
+
+def iter_task_records(calls: Calls, prefix: str, name: str) -> Iterator[tuple[str, Step]]:
+    """Yield each missing task that has recorded a call with this prefix and local name, and that record."""
+    if calls.history.is_older_than(3):
+        suffix, steps = f"/{name}", calls.history.steps
+        names = (one for one in list(steps) if one.startswith(prefix) and one.endswith(suffix))
+        for path in iter_missing_tasks(calls, (one[len(prefix) : -len(suffix)] for one in names)):
+            yield path, steps[prefix + path + suffix]
+
+
+def report_missing_task(calls: Calls, path: str) -> None:
+    """Report a new call that equals one in a missing task. Python 3.11's ``wait_for()`` created a task."""
+    calls.diverge(
+        f"It made a call that an earlier run made in the task {path!r}, which it has not created.",
+        "If the job was started on Python 3.11 and makes the call in asyncio.wait_for(), see the upgrade guide.",
+    )
 
 
 def record_handler(steps: Steps, job: Job) -> bool:

@@ -38,7 +38,7 @@ from django_belay.records.reserved import (
     RETRY,
     SNOOZED,
 )
-from django_belay.records.step_history import Header, read_value, without_until
+from django_belay.records.step_history import Header, join_path, read_value, without_until
 from django_belay.utils.boundary import Real
 
 if TYPE_CHECKING:
@@ -81,6 +81,8 @@ class SideEffects:
         self._names: list[str] = []
         # Each recorded result, with its record's index in ``_names`` and the steps that were unfinished then.
         self._results: dict[str, tuple[JSON, int, list[str]]] = {}
+        # The tasks in which earlier runs made calls, until this run repeats one.
+        self._paths: set[str] = set()
         self._record: DeferredRecord | None = None
         self._unrecorded = 0
         self.last_snooze = ""
@@ -117,10 +119,12 @@ class SideEffects:
             ]
             call = next((name for name in names if f"{name}:0" in self._results), None)
             if call is None:
+                self._check_missing_tasks(identities)
                 return names, []
             self._calls.steps.earlier_calls.mark_reached(Kind.ENQUEUE, call)
             if path_checks.is_concurrent(self._calls) or not self._is_past(call):
                 break
+        self._paths.discard(find_sequence(self._calls.sequence).path)
         index = self._results[f"{call}:0"][1]
         if call in self.saved:
             self._calls.handlers.note_enqueue(self._names[index], self._calls.sequence)
@@ -130,6 +134,11 @@ class SideEffects:
             unrepeated_calls.discard(call)
         keys = takewhile(self._results.__contains__, (f"{call}:{number}" for number in count()))
         return [call], [self._results[key][0] for key in keys]
+
+    def _check_missing_tasks(self, identities: Sequence[str]) -> None:
+        for path in legacy.iter_missing_tasks(self._calls, list(self._paths)):
+            if any(f"{fingerprint(join_path(path, f'{one}#1'))}:0" in self._results for one in identities):
+                legacy.report_missing_task(self._calls, path)
 
     def read_records(self) -> None:
         with self._run.uninterrupted(), self._lock:
@@ -149,6 +158,8 @@ class SideEffects:
     def _read_record(self, index: int, effects: Effects) -> None:
         self._results |= {key: (result, index, effects.unfinished) for key, result in effects.results.items()}
         self.saved |= effects.sends
+        if effects.path and self._calls.history.is_loaded(self._names[index]):
+            self._paths.add(effects.path)
         if effects.sends and self._calls.history.is_loaded(self._names[index]):
             self._unmatched[index] = effects.path, set(effects.sends)
 

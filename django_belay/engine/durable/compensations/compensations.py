@@ -11,7 +11,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dumps
 from django_belay.engine.caller import known_steps
 from django_belay.engine.contexts.compensation import Compensation
-from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls import legacy, path_checks
 from django_belay.engine.durable.compensations import stored_arguments
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.exceptions import ConfigurationError
@@ -80,6 +80,9 @@ def _match(job_run: DurableRun, step: str, input: JSON) -> tuple[str, str | None
         call = COMPENSATION + calls.numbering.local_name(f"{step}()")
         record = _find_version(job_run, call)
         if record is None:
+            for path, old in legacy.iter_task_records(calls, COMPENSATION, f"{step}()#1"):
+                if _has_input(job_run, old.name, input):
+                    legacy.report_missing_task(calls, path)
             return call, _find_repeat(job_run, call, input)
         result, is_equal = _get_block_result(job_run, record), _has_input(job_run, record, input)
         if is_equal:

@@ -214,6 +214,12 @@ class EarlierCalls:
         steps = (call for kind in (Kind.STEP, Kind.KEYED, Kind.RETURNED) for call in self.list_all(kind))
         return find_task_paths(call.position for call in steps)
 
+    @cached_property
+    def working_paths(self) -> set[str]:
+        """The paths of the tasks that have called a step, or have started another job."""
+        jobs = (*self.list_all(Kind.ENQUEUE), *self.list_all(Kind.CHILD))
+        return self.task_paths | {call.path for call in jobs if call.path}
+
     def list_unstarted(self, position: str) -> set[str]:
         """Return the tasks at a position, and the steps there that this run has yet to call."""
         names = {call.name for kind in (Kind.STEP, Kind.TASK) for call in self.at(position, kind)}

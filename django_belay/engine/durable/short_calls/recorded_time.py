@@ -46,6 +46,9 @@ def now(job_run: DurableRun, stack: list[FrameSnapshot]) -> datetime:
             name = NOW + calls.numbering.local_name(f"now-{find_sequence(calls.sequence).steps}")
             record = steps.find(name)
             if record is None:
+                for path, old in legacy.iter_task_records(calls, NOW, "now-0#1"):
+                    if read_value(old).get("calls") == _identify(sites)["calls"]:
+                        legacy.report_missing_task(calls, path)
                 value = {"time": iso(job_run.services.clock.now()), **_identify(sites)}
                 record = steps.record_step(name, Header(parents=calls.sequence.parents).wrap(value))
             recorded = read_value(record)

@@ -12,7 +12,6 @@ same arguments. What ``run()`` does next depends on the records in the step hist
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
@@ -39,9 +38,6 @@ from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.records.reserved import RETRY, STARTED
 from django_belay.records.step_history import Header, join_path
 from django_belay.records.step_limits import StepLimit
-
-# Before Python 3.13, step histories count the task of a rate-limited step as ``run_async``, whatever its arguments.
-_LIMITS_HIDE_ARGUMENTS = sys.version_info < (3, 13)
 
 
 def identify(
@@ -138,8 +134,11 @@ def create_coroutine(
     call: IdentifiedCall, function: Callable[[], Awaitable[Any]]
 ) -> Coroutine[Any, Any, Any]:
     """Return the coroutine of an async step, which must be awaited unless an earlier run has done so."""
-    coroutine = run_async(call, function, {} if call.throttle and _LIMITS_HIDE_ARGUMENTS else call.values)
-    if call.header.position not in call.calls.steps.history.calls:
+    coroutine = run_async(call, function, call.values)
+    history = call.calls.steps.history
+    if call.throttle and history.is_older_than(3):
+        legacy.keep_task_name(coroutine, call.calls.steps.earlier_calls.working_paths)
+    if call.header.position not in history.calls:
         call.outer.unawaited[coroutine] = f"Step {call.name!r}", get_caller()
     return coroutine
 
