@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
@@ -33,13 +33,8 @@ from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled, Inserted
 
 T = TypeVar("T")
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # The default keeps a bare JobHandle valid under strict type checking.
-    R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
-else:
-    R_co = TypeVar("R_co", covariant=True)
+# The default keeps a bare JobHandle valid under strict type checking.
+R_co = TypeVar("R_co", covariant=True, default=Any)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

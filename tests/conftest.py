@@ -18,7 +18,7 @@ from unittest import mock
 import psycopg
 import pytest
 from django.db import connections
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import HealthCheck, settings
 
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
@@ -37,9 +37,6 @@ settings.register_profile(
     # These two checks would only measure the machine's load.
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    # The "explain" phase traces a failed test, which hangs on Python 3.11 while an asynchronous exception is
-    # pending for a blocked thread. Timeout tests leave such threads.
-    phases=[phase for phase in Phase if phase is not Phase.explain],
 )
 settings.load_profile("belay")
 

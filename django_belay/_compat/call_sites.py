@@ -18,11 +18,9 @@ Origin = Literal["this call", "another call", "unknown"]
 #: A line and a column.
 _Point = tuple[int, int]
 
-_CALLS = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
-_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_ATTRIBUTES = ("LOAD_ATTR", "LOAD_SUPER_ATTR")
 _VARIABLES = ("LOAD_FAST", "STORE_FAST_LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
-# Only Python 3.11 runs these in frames of their own.
-_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
 
 
 class FrameSnapshot(NamedTuple):
@@ -49,23 +47,16 @@ class CallSite(NamedTuple):
 
 def list_call_sites(stack: Sequence[FrameSnapshot]) -> list[CallSite]:
     """Return the call that each function is making. Both lists start with the outermost."""
-    functions: list[list[FrameSnapshot]] = []
-    for caller in stack:
-        if functions and caller.code.co_name in _COMPREHENSIONS:
-            functions[-1].append(caller)
-        else:
-            functions.append([caller])
-    return [_describe(frames[0].code, frames[-1].code, frames[-1].offset) for frames in functions]
+    return [_describe(frame.code, frame.offset) for frame in stack]
 
 
 @lru_cache(maxsize=1024)
-def _describe(function: CodeType, code: CodeType, offset: int) -> CallSite:
-    """Describe the call at an offset in ``code``, which is the function or a comprehension in it."""
+def _describe(code: CodeType, offset: int) -> CallSite:
+    """Describe the call at an offset in a function."""
     # The compiler copies ``while`` conditions and ``finally`` blocks. The copies end at the same point.
     ends: defaultdict[str, set[_Point]] = defaultdict(set)
-    for block in _list_blocks(function):
-        for _, name, end in _list_calls(block):
-            ends[name].add(end)
+    for _, name, end in _list_calls(code):
+        ends[name].add(end)
     running = [one for one in dis.get_instructions(code) if one.offset <= offset][-1]
     first, last = _get_span(running)
     found = "", 0
@@ -75,13 +66,6 @@ def _describe(function: CodeType, code: CodeType, offset: int) -> CallSite:
             found = name, sorted(ends[name]).index(end) + 1
     totals = {name: len(points) for name, points in ends.items()}
     return CallSite(*found, totals)
-
-
-def _list_blocks(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType) and constant.co_name in _COMPREHENSIONS:
-            yield from _list_blocks(constant)
 
 
 def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
@@ -103,8 +87,8 @@ def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
             callee, callee_end = names.get(start, ("", end))
             if callee_end < end:
                 yield instruction.offset, f"{callee}()", end
-                if operation != "PRECALL":  # Its result may be called too, as in getattr(carrier, name)().
-                    names[start] = f"{callee}()", end
+                # Its result may be called too, as in getattr(carrier, name)().
+                names[start] = f"{callee}()", end
         elif name and operation != "EXTENDED_ARG":
             names[start] = name, end
 

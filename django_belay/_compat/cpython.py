@@ -16,30 +16,15 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.process import BaseProcess
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 #: Like ``asyncio.get_running_loop()``, but returns ``None`` outside a loop, without the cost of an exception.
 find_running_loop = asyncio._get_running_loop
 #: Returns the frame that is a number of calls above the caller's, without creating objects for those in between.
 get_frame = sys._getframe
 
-if TYPE_CHECKING or sys.version_info >= (3, 12):
-    cached_property = functools.cached_property
-else:
-
-    class cached_property(functools.cached_property):  # noqa: N801
-        """As in Python 3.12. That of 3.11 holds one lock for all instances while it calls the function."""
-
-        def __get__(self, instance, owner=None):
-            if instance is None:
-                return self
-            value = self.func(instance)
-            setattr(instance, self.attrname, value)
-            return value
-
-
 _set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
-_THREAD_CONTEXT = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
+_THREAD_CONTEXT = vars(ThreadPoolExecutor)["prepare_context"]
 
 #: The class of the result of ``NamedTemporaryFile()``.
 TemporaryFileWrapper = tempfile._TemporaryFileWrapper
@@ -63,7 +48,7 @@ def discard_sent_exception(thread_id: int) -> None:
     """Discard an exception that was sent to the calling thread but may not have arrived.
 
     The exception is replaced rather than cleared, because CPython would otherwise keep checking for it. That
-    slows every call in the process, and on Python 3.11 it hangs calls traced by a debugger or coverage tool.
+    slows every call in the process.
     """
     try:
         _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_Discarded))

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Container, Iterator
 from contextvars import Context
 from itertools import pairwise
-from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, MethodType, ModuleType
+from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, ModuleType
 from typing import Any
 
 _PRIMITIVES = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition, asyncio.Queue)
@@ -23,11 +23,6 @@ def get_awaited(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
 def list_callbacks(future: asyncio.Future[Any]) -> list[Any]:
     """Return the functions to call when a future is done. Each task that awaits it adds one."""
     return [callback for callback, _ in future._callbacks or ()]
-
-
-def get_context(source: asyncio.Task[Any] | asyncio.Handle) -> Context:
-    """Return the context variables of a task or a callback. Python 3.11 has no method for this."""
-    return getattr(source, "_context", None) or next(iter(list_held(source, Context)), Context())
 
 
 def list_held(holder: object, kind: Any) -> list[Any]:
@@ -53,8 +48,7 @@ def unwrap(coroutine: Any) -> Any:
 
 
 def is_eager(factory: Any) -> bool:
-    eager = getattr(asyncio, "eager_task_factory", None)
-    return eager is not None and getattr(factory, "__code__", None) is eager.__code__
+    return getattr(factory, "__code__", None) is asyncio.eager_task_factory.__code__
 
 
 def is_joining(future: object, tasks: Container[object]) -> bool:
@@ -89,10 +83,7 @@ def find_primitive(task: asyncio.Task[Any]) -> object:
 
 def list_acquired(task: asyncio.Task[Any]) -> list[object]:
     """Return the locks and semaphores whose ``async with`` blocks a task has entered."""
-    stack: list[object] = []
-    for one in gc.get_referents(*(coroutine for coroutine, _ in walk_stack(task.get_coro()))):
-        # Python 3.14 does not bind it.
-        stack += (one.__func__, one.__self__) if type(one) is MethodType else (one,)
+    stack = gc.get_referents(*(coroutine for coroutine, _ in walk_stack(task.get_coro())))
     locks = (lock for function, lock in pairwise(stack) if function is asyncio.Lock.__aexit__)
     return [lock for lock in locks if lock is not find_primitive(task)]
 
@@ -123,7 +114,7 @@ def walk_stack(awaitable: Any) -> Iterator[tuple[object, FrameType]]:
 def list_ready_contexts(loop: asyncio.AbstractEventLoop) -> list[Context] | None:
     """Return the context of each callback that is about to run, or ``None`` for a loop such as uvloop's."""
     ready = getattr(loop, "_ready", None)
-    return None if ready is None else [handle._context for handle in list(ready)]
+    return None if ready is None else [handle.get_context() for handle in list(ready)]
 
 
 def list_due_timers(loop: asyncio.AbstractEventLoop) -> list[asyncio.TimerHandle]:

@@ -63,7 +63,6 @@ def _clear(frame: FrameType) -> None:
     # Only finished frames are tracked. Clearing a suspended one would close its coroutine.
     if gc.is_tracked(frame):
         frame.clear()
-        frame.f_locals  # noqa: B018 - Before Python 3.13, this refreshes a copy of the variables.
 
 
 def find_related(errors: Iterable[BaseException | None]) -> dict[int, BaseException]:

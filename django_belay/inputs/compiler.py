@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections.abc
 import dataclasses
 import os
-import types
 import typing
 from collections.abc import Callable
 from enum import Enum
@@ -60,13 +59,13 @@ class Compiler:
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
         if origin in _WRAPPERS:
             return self.compile(arguments[0])
-        if origin in (typing.Union, types.UnionType):
+        if origin is typing.Union:
             return self._union(arguments)
         if origin is typing.Literal:
             return literal_codec(arguments)
         if isinstance(annotation, typing.NewType):
             return self.compile(annotation.__supertype__)
-        if hasattr(annotation, "__value__"):  # `type X = ...` of Python 3.12
+        if hasattr(annotation, "__value__"):  # `type X = ...`
             return self._build_once(annotation, lambda: self.compile(annotation.__value__))
         return self._container(annotation, origin or annotation, arguments)
 

@@ -211,8 +211,7 @@ def _flag_codec(enum: type[Flag]) -> TypeCodec:
             raise wrong_type_error(value, enum.__name__)
         return int(value.value)
 
-    # Reject unknown bits unless the flag uses FlagBoundary.KEEP. Otherwise the class might silently drop
-    # them, which was the default before Python 3.11.4.
+    # Reject unknown bits unless the flag uses FlagBoundary.KEEP. Otherwise the class might silently drop them.
     keeps_unknown_bits = getattr(enum, "_boundary_", None) is FlagBoundary.KEEP
     known_bits = reduce(or_, (member.value for member in enum.__members__.values()), 0)
 

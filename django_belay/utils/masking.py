@@ -25,9 +25,8 @@ _KEY: Final = (
     r"|(?<=[?&])(?:key|sig|pass)(?==))"
 )
 # The closing quote is optional because the text may be truncated. Possessive quantifiers avoid backtracking.
-# Groups use the atomic form, (?>(?:…)*), because (?:…)*+ can match too much before Python 3.11.5.
-_QUOTED: Final = r"""(?:"(?>(?:[^"\\]++|\\[\s\S])*)"?|'(?>(?:[^'\\]++|\\[\s\S])*)'?)"""
-_INNER: Final = rf"""[\[({{] (?>(?: {_QUOTED} | [^"'\])}}] )*) [\])}}]?"""
+_QUOTED: Final = r"""(?:"(?:[^"\\]++|\\[\s\S])*+"?|'(?:[^'\\]++|\\[\s\S])*+'?)"""
+_INNER: Final = rf"""[\[({{] (?: {_QUOTED} | [^"'\])}}] )*+ [\])}}]?"""
 # A token that is used as a URL's user name.
 _USER: Final = re.compile(r"""(://)[^\s/:@"']{20,256}+(?=@)""")
 _URL: Final = re.compile(r"""(://[^\s/:"']{0,256}:)[^\s/"']{1,4096}(?=@)""")
@@ -53,9 +52,9 @@ def _compile_keyed() -> tuple[re.Pattern[str], ...]:
         |   \( b?["'] [\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["'] , \s{{0,4}}                  # ('password', …)
         )
         (?: [bfru]{{0,2}} {_QUOTED}                                                       # "…", b"…"
-        |   [\[({{] (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*) [\])}}]?              # ["…", ("…", …)]
+        |   [\[({{] (?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*+ [\])}}]?              # ["…", ("…", …)]
         # The closing parenthesis is optional because a traceback may show only the first line of a call.
-        |   [\w.]{{1,64}}+ \( (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*) \)?       # Secret(value="…")
+        |   [\w.]{{1,64}}+ \( (?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*+ \)?       # Secret(value="…")
         |   (?:(?:bearer|basic|token)\s{{1,4}})? [^\s,;&)\]}}"']++
         )
         """,
@@ -65,7 +64,7 @@ def _compile_keyed() -> tuple[re.Pattern[str], ...]:
     element = re.compile(
         rf"(<[\w:.-]{{0,32}}{_KEY}[\w.-]{{0,32}}(?:\s[^<>]{{0,128}})?>)[^<]++(?=</)", re.IGNORECASE
     )
-    pem = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?>(?:[^-]++|-(?!----))*)")
+    pem = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?:[^-]++|-(?!----))*+")
     # A bare Authorization header value.
     bearer = re.compile(
         r"(\b(?:bearer|basic)\s{1,4})(?=[^\s\"',;]{0,64}[\d=])[^\s\"',;\\]{8,}+", re.IGNORECASE

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 
@@ -392,8 +391,8 @@ def list_handled(project, prefix=""):
 
 def check_depot(project, hashes_bytecode):
     report = json.loads(project.python(REPORT_DEPOT))
-    # On a later Python, records with a hash of 3.11's bytecode are matched in order, with a warning.
-    after_polling = "old" if hashes_bytecode and sys.version_info >= (3, 12) else "new"
+    # Records with a hash of 3.11's bytecode are matched in order, with a warning.
+    after_polling = "old" if hashes_bytecode else "new"
     assert ("which call of ctx.now()" in (project.path / "worker.log").read_text()) == (
         after_polling == "old"
     )

@@ -1,6 +1,5 @@
 """What a fork of the loaded project cleans up, and what it flushes."""
 
-import sys
 from textwrap import dedent
 
 import pytest
@@ -167,8 +166,6 @@ LISTENERS = {
 @with_and_without_preload
 @pytest.mark.parametrize("name", LISTENERS)
 def test_queued_log_records_arrive_once(project, options, name):
-    if name == "dict_config" and sys.version_info < (3, 12):
-        pytest.skip("dictConfig() creates listeners from Python 3.12.")
     start = """
         atexit.register(lambda: listener.stop())
         audit.addHandler(handler)

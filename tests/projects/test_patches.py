@@ -1,9 +1,5 @@
 """A worker's patches of the standard library do not change what correct code does."""
 
-import sys
-
-import pytest
-
 from tests.projects.stopping_helpers import is_running
 
 PROBES = """
@@ -85,7 +81,6 @@ def test_an_orphan_is_stopped_after_putenv(project):
     project.until(lambda: project.notes() and not is_running(*project.notes()))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14")
 def test_a_job_can_use_an_interpreter_pool(project):
     project.create("""
         import math

@@ -1,6 +1,6 @@
 """Annotations may name types that are imported only for type checking, or defined later.
 
-On Python 3.14 they need no quotes, and ``inspect.signature()`` raises ``NameError`` for them.
+They need no quotes, and ``inspect.signature()`` raises ``NameError`` for them.
 """
 
 import sys
@@ -40,12 +40,9 @@ def unresolved(report: Report): ...
 class Period:
     start: date
 """
-LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 
 
-@pytest.fixture(
-    params=[pytest.param("", marks=LAZY), "from __future__ import annotations"], ids=["lazy", "strings"]
-)
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["lazy", "strings"])
 def shop(request, monkeypatch):
     module = ModuleType("annotated")
     monkeypatch.setitem(sys.modules, module.__name__, module)

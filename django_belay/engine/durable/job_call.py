@@ -37,7 +37,7 @@ async def call_async(job_run: DurableRun, function: Callable[[], Awaitable[Any]]
             value = await function()
         finally:
             if job_run.has_calls:
-                await _withdraw_cancellation(job_run)
+                _withdraw_cancellation(job_run)
     except BaseException as error:
         if not _is_affected(job_run, error) or await _finish_async(job_run, error):
             raise
@@ -48,11 +48,11 @@ async def call_async(job_run: DurableRun, function: Callable[[], Awaitable[Any]]
     return value
 
 
-async def _withdraw_cancellation(job_run: DurableRun) -> None:
+def _withdraw_cancellation(job_run: DurableRun) -> None:
     """Keep the cancellation that has unwound the job's function from reaching the code that ends the run.
 
     It is still pending if the function did not await again, or if it left a ``TaskGroup`` that had errors,
-    which cancels its task a second time on Python 3.13 and later.
+    which cancels its task a second time.
     """
     was_unwound = job_run.calls.stop is not None or job_run.run.cancel_stage
     if not was_unwound or job_run.run.is_interrupted:
@@ -61,11 +61,6 @@ async def _withdraw_cancellation(job_run: DurableRun) -> None:
     # The garbage collector closes an abandoned coroutine outside its task.
     if task is not get_caller() or not isinstance(task, asyncio.Task) or not task.cancelling():
         return
-    try:
-        await asyncio.sleep(0)  # Before Python 3.13, uncancel() leaves a pending cancellation in place.
-    except asyncio.CancelledError:
-        if job_run.run.is_interrupted:
-            raise
     while task.cancelling():
         task.uncancel()
 

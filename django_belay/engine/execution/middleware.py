@@ -11,7 +11,6 @@ from typing import Any
 from asgiref.sync import async_to_sync, sync_to_async
 
 from django_belay.engine.contexts.sync_context import CallNext, JobContext, Middleware
-from django_belay.engine.durable.concurrency.blocking import call_for_future
 from django_belay.engine.telemetry import job_log_fields, worker_log
 
 
@@ -77,7 +76,7 @@ async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: J
         results.append(async_to_sync(_resolve)(call_next, context))
         return results[-1]
 
-    value = await sync_to_async(call_for_future)(handler, context, wait_for_next)
+    value = await sync_to_async(handler)(context, wait_for_next)
     if not (results and inspect.isawaitable(value)):
         return value
     try:

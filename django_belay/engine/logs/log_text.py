@@ -103,7 +103,7 @@ def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler
             filtered, deliveries = record, accepted
             for one in map(_copy_filter, handler.filters):
                 result = getattr(one, "filter", one)(filtered)
-                if isinstance(result, logging.LogRecord):  # A replacement, as of Python 3.12.
+                if isinstance(result, logging.LogRecord):  # A replacement.
                     filtered = result
                 elif not result:
                     deliveries = rejected
@@ -125,7 +125,7 @@ def _copy_filter(original: Any) -> Any:
 
 
 def _follow_queues(deliveries: list[Delivery]) -> Iterator[Delivery]:
-    """Add the handlers behind a ``QueueHandler``. As of Python 3.12, ``LOGGING`` gives it a ``listener``."""
+    """Add the handlers behind a ``QueueHandler``. ``LOGGING`` gives it a ``listener``."""
     for handler, record in deliveries:
         listener = getattr(handler, "listener", None)
         if isinstance(listener, QueueListener):

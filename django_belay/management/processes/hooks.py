@@ -20,7 +20,6 @@ from django_belay._api.run_signals import project_hooks
 from django_belay._compat.contexts import keep_thread_connections
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
-from django_belay.engine.durable.concurrency.blocking import call_for_future
 from django_belay.engine.endings.leftovers import detach_left_loop
 from django_belay.engine.hooks import Hooks
 from django_belay.engine.metrics.rollups import StoringRecorder
@@ -130,7 +129,7 @@ class OwnSyncThread(ThreadSensitiveContext):
 def _call_for(future: asyncio.Future[Any], function: Callable[[], Any]) -> None:
     """Call a function, and resolve a future of another thread's event loop with its outcome."""
     try:
-        resolve = partial(future.set_result, call_for_future(function))
+        resolve = partial(future.set_result, function())
     except BaseException as error:
         resolve = partial(future.set_exception, error)
     with suppress(RuntimeError):  # The job has closed an event loop of its own.

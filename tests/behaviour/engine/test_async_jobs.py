@@ -446,7 +446,7 @@ def test_event_loop_survives_system_exit_in_task(make_child: MakeChild) -> None:
 
 @pytest.mark.parametrize("where", ["body", "cost"])
 def test_stop_iteration_in_step_fails_job(make_child: MakeChild, where: str) -> None:
-    """Python 3.11 cannot pass StopIteration from a thread to the event loop, so the job could hang."""
+    """An asyncio future cannot hold StopIteration, so the job could hang."""
 
     def find(value: Any = None) -> Any:
         return next(iter(()))

@@ -9,7 +9,6 @@ import json
 import logging
 import logging.config
 import queue
-import sys
 import threading
 import time
 import uuid
@@ -385,9 +384,6 @@ def test_json_formatter_that_only_escapes_is_ignored(run, ensure_ascii):
 
 @pytest.mark.parametrize("level", [logging.INFO, logging.WARNING])
 def test_filter_may_return_a_redacted_copy(run, module_logger, level):
-    if level == logging.WARNING and sys.version_info < (3, 12):
-        pytest.skip("Handlers ignore the copy before Python 3.12.")
-
     def redact(record):
         redact_in_place(record := copy.copy(record))
         return record

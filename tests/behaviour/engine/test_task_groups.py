@@ -1,7 +1,4 @@
-"""The cancellation that unwinds a job's tasks does not replace the outcome of its run.
-
-The tests of ``TaskGroup`` can fail only on Python 3.13 and later.
-"""
+"""The cancellation that unwinds a job's tasks does not replace the outcome of its run."""
 
 from __future__ import annotations
 

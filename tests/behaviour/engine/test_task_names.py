@@ -51,7 +51,7 @@ def test_parked_job_survives_a_new_wrapper(driver, wrap):
     assert "process[2]/download#1" in driver.names
 
 
-@pytest.mark.parametrize("factory", [None, getattr(asyncio, "eager_task_factory", None)])
+@pytest.mark.parametrize("factory", [None, asyncio.eager_task_factory])
 def test_anyio_task_is_named_after_its_function(driver, monkeypatch, factory):
     def set_up(loop):
         loop.set_task_factory(factory)

@@ -168,8 +168,7 @@ def test_lost_lease_interrupts_job_without_ack(make_child: MakeChild) -> None:
         deadline = time.monotonic() + DEADLINE_S
         try:
             started.set()
-            # Avoid a while loop, whose jump CPython 3.13 puts outside the try block (python/cpython#130279).
-            for _ in iter(lambda: time.monotonic() < deadline, False):
+            while time.monotonic() < deadline:
                 pass
         except LeaseLost:
             raised.append(LeaseLost)

@@ -136,18 +136,3 @@ def test_cleanup_is_found_after_the_file_has_changed(tmp_path):
     namespace = {"__name__": "jobs"}
     exec(compile(source.replace("pass", "ctx.wait()"), path, "exec"), namespace)
     assert has_cleanup(namespace["main"])
-
-
-def test_source_is_parsed_again_if_another_thread_interferes(monkeypatch):
-    def function(ctx):
-        try:
-            ctx.step("book", print)
-        finally:
-            ctx.step("release", print)
-
-    def parse_after_one_error(source):
-        monkeypatch.undo()
-        raise SystemError("AST constructor recursion depth mismatch (before=102, after=101)")
-
-    monkeypatch.setattr("ast.parse", parse_after_one_error)
-    assert has_cleanup(function)

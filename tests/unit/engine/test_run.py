@@ -161,7 +161,7 @@ def test_interrupts_never_leak_out_of_their_run() -> None:
 
 
 def test_traced_code_runs_after_an_interrupt() -> None:
-    """On Python 3.11, an interrupt can make traced functions hang, which affects debuggers and coverage."""
+    """Debuggers and coverage tools trace functions, which must not hang."""
     code = """
 import sys
 from django_belay.exceptions import Timeout

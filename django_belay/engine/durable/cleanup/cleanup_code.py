@@ -187,18 +187,10 @@ def _parse(code: CodeType) -> list[ast.Try | ast.TryStar] | None:
     try:
         lines, first = inspect.getsourcelines(code)
         # The first line allows an indented function, and the blank ones keep the line numbers.
-        tree = _parse_source("".join(["if 1:" if lines[0][0].isspace() else "", "\n" * (first - 1), *lines]))
+        tree = ast.parse("".join(["if 1:" if lines[0][0].isspace() else "", "\n" * (first - 1), *lines]))
     except OSError, SyntaxError, TokenError:
         return [] if code.co_name == "<lambda>" else None
     names = {getattr(node, "name", "") for node in ast.walk(tree)}
     if not code.co_name.startswith("<") and (first != code.co_firstlineno or code.co_name not in names):
         return None
     return [node for node in ast.walk(tree) if isinstance(node, ast.Try | ast.TryStar)]
-
-
-def _parse_source(source: str) -> ast.Module:
-    """Parse source code. Early releases of Python 3.11 and 3.12 can fail if another thread parses meanwhile."""
-    for _attempt in range(10):
-        with suppress(SystemError):
-            return ast.parse(source)
-    return ast.parse(source)

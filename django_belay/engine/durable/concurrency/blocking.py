@@ -22,17 +22,6 @@ from django_belay.storage.base.job_transaction import find_job_transaction
 T = TypeVar("T")
 
 
-def call_for_future[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Call a function, converting ``StopIteration`` to ``RuntimeError``.
-
-    Python 3.11 cannot set ``StopIteration`` on an asyncio future, so the awaiting task would hang.
-    """
-    try:
-        return function(*args, **kwargs)
-    except StopIteration as error:
-        raise RuntimeError("A function called from async code raised StopIteration.") from error
-
-
 class Caller(Protocol):
     """Runs a blocking function outside of the event loop."""
 
@@ -41,7 +30,7 @@ class Caller(Protocol):
 
 async def call_sync[T](function: Callable[[], T]) -> T:
     """Call a function in the thread that runs the job's ORM calls."""
-    return await sync_to_async(call_for_future)(function)
+    return await sync_to_async(function)()
 
 
 class SharedThread:
@@ -92,7 +81,7 @@ class SharedThread:
 
 def _resolve(future: Future[Any], function: Callable[[], Any]) -> None:
     try:
-        value = call_for_future(function)
+        value = function()
     except BaseException as error:
         future.set_exception(error)
     else:

@@ -6,9 +6,9 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import datetime
+from functools import cached_property
 from typing import Any, TypeVar
 
-from django_belay._compat.cpython import cached_property
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
