@@ -14,13 +14,12 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.records.debounce import is_debounced, is_next, next_key
 from django_belay.records.reserved import CLEANUP, SERIAL_ANCESTOR_KEY, SERIAL_KEY, SERIAL_TURN_KEY
-from django_belay.records.slices import from_ms
 
 #: The ranks in a serial line. Jobs of the same rank are ordered by ID.
 HAS_TURN, CLEANS_UP, WAITS = range(3)
@@ -63,16 +62,16 @@ def join_line(job: NewJob) -> NewJob:
 
 
 def get_due_at(job: Job) -> datetime:
-    """Return when a job became due, which may be long before it got its serial turn or was unfrozen.
+    """Return when a job became due, which for a serial job may be long before it got its turn.
 
-    Both set ``ready_at``, so that the delay doesn't count as its queue's lag, and note the old and the new value in
-    ``meta``. Any other ``ready_at`` is from a later change, such as a reschedule. ``release_first_jobs.sql`` and
-    ``make_unfrozen_due.sql`` write the same note.
+    Giving it the turn sets ``ready_at``, so that the wait doesn't count as its queue's lag, and notes the old and the
+    new value in ``meta``. Any other ``ready_at`` is from a later change, such as a reschedule. ``release_first_jobs.sql``
+    writes the same note.
     """
     due_at = job.ready_at or job.inserted_at
     match job.meta.get(SERIAL_TURN_KEY) if isinstance(job.meta, dict) else None:
         case [int(due_ms), int(turn_ms)] if abs(due_at.timestamp() * 1000 - turn_ms) < 1:
-            due_at = from_ms(due_ms)
+            due_at -= timedelta(milliseconds=turn_ms - due_ms)
     return max(due_at, job.inserted_at)
 
 

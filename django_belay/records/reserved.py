@@ -260,8 +260,9 @@ INPUT_ZONES_KEY = _meta("$zones", "The time zones of the job's arguments.", _HID
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
 SERIAL_ANCESTOR_KEY = _meta("$serial_ancestor", "True if an ancestor is serial.", _HIDDEN, _NOT_FORKED)
 SERIAL_TURN_KEY = _meta(
-    "$serial_turn", "When the job was due, and when it got its turn or was unfrozen.", _HIDDEN, _NOT_FORKED
+    "$serial_turn", "When the job was due, and when it got its turn.", _HIDDEN, _NOT_FORKED
 )
+UNFROZEN_AT_KEY = _meta("$unfrozen_at", "When the job was last unfrozen while overdue.", _HIDDEN, _NOT_FORKED)
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
 UNIDENTIFIED_KEY = _meta(

@@ -1,6 +1,6 @@
 """The records of a job that resumes after an accident. See ``engine.endings.decision``.
 
-Unfreezing only changes a job's state, whichever release or SDK does it. The job's next run therefore writes an
+Unfreezing adds nothing to a job's steps, whichever release or SDK does it. The job's next run therefore writes an
 ``UNFROZEN`` record, from which it counts its new attempts. If it then waits for child jobs that it had spawned before, it
 retries those that failed by accident. Each of them gets such a record too, so it does the same for its own. So do its
 ancestors, because the same outage may have failed their other children.
@@ -25,10 +25,20 @@ from django_belay.contract.outcome import (
 )
 from django_belay.records import legacy
 from django_belay.records.cleanup import Cancellation
-from django_belay.records.reserved import FORCED, UNFROZEN
+from django_belay.records.reserved import FORCED, UNFROZEN, UNFROZEN_AT_KEY
 
 #: The start of the ``DIFFERENCE`` of a job that a child job's accident has frozen.
 CHILD_ACCIDENT: Final = "A child job failed with"
+
+
+def get_unfrozen_ms(meta: JSON) -> int:
+    """Return the Unix time in milliseconds at which a job was last unfrozen while overdue, or 0.
+
+    The job keeps its ``ready_at``, and so its place in the queue, but statistics count its wait from this time.
+    See ``note_unfrozen.sql`` and ``_waiting_since.sql``.
+    """
+    unfrozen_ms = meta.get(UNFROZEN_AT_KEY) if isinstance(meta, dict) else None
+    return unfrozen_ms if isinstance(unfrozen_ms, int) else 0
 
 
 def has_accident(job: Job) -> bool:

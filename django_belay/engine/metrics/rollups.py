@@ -17,6 +17,8 @@ from django_belay.engine.metrics.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import SchemaMissing, Unavailable
+from django_belay.records.slices import from_ms
+from django_belay.records.unfreezing import get_unfrozen_ms
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.rollups import HOUR, MINUTE, RETENTION_S, TOTAL, Rollup, RollupStore
 
@@ -100,6 +102,8 @@ class StoringRecorder(Recorder):
         # The time at which a workflow member's dependencies finished is not stored.
         if not (job.wf_deps and run.is_first):
             due = job.ready_at if job.ready_at and job.ready_at > job.inserted_at else job.inserted_at
+            if job.meta and (unfrozen_ms := get_unfrozen_ms(job.meta)):
+                due = max(due, from_ms(unfrozen_ms))
             waits.append(run.claimed_at - due)
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:

@@ -90,7 +90,7 @@ class QueueStats:
         held: The number of workflow members, debounced jobs and serial jobs that are waiting for other jobs.
         paused: The number of frozen jobs.
         failed: The number of failed jobs that have not been pruned.
-        oldest_ready_at: When the oldest due job became due, or ``None`` if no job is due.
+        oldest_ready_at: When the job that has waited longest became due or was unfrozen, or ``None`` if no job is due.
         stopped_at: The limit at which counting stopped, or ``None`` if all counts are exact. A count equal
             to this limit is a lower bound.
     """

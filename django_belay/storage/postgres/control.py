@@ -127,7 +127,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             transaction.send("clear_retrying", {"ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
         elif isinstance(action, Unfreeze):
-            transaction.send("make_unfrozen_due", {"ids": list(applied.changes), "now": now})
+            transaction.send("note_unfrozen", {"ids": list(applied.changes), "now": now})
         results = [special[pk] if pk in special else _get_result(applied, pk) for pk in ids]
         if isinstance(action, Retry) and action.has_budget:
             return [self._set_budget(transaction, action, result, now) for result in results]

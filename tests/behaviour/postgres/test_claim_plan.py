@@ -106,6 +106,18 @@ def test_queue_stats_do_not_scan_jobs_that_are_not_due(connection: psycopg.Conne
     assert plan[0]["Shared Hit Blocks"] + plan[0]["Shared Read Blocks"] < 130
 
 
+def test_queue_stats_do_not_scan_unfrozen_jobs(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, ready_at, inserted_at, meta) "
+        "SELECT 'k', 'q', 'ready', %(now)s::timestamptz - make_interval(secs => n), %(now)s,"
+        "       jsonb_build_object('$unfrozen_at', %(ms)s::bigint) FROM generate_series(1, 10000) AS n",
+        {"now": NOW, "ms": int(NOW.timestamp() * 1000)},
+    )
+    connection.execute("ANALYZE belay_jobs")
+    plan = explain(connection, "queue_stats", {"now": NOW, "cap": 100, "total": 100, "waiting_total": 100})
+    assert max(node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in plan) == 1_000
+
+
 def test_delete_jobs_does_not_scan_signals(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_signals SELECT 'job:' || n, '$state', '1', %s FROM generate_series(1, 20000) AS n",

@@ -10,7 +10,6 @@ import pytest
 from django_belay.contract.actions import Erase, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.records.lines import get_due_at
 from django_belay.storage.base import Controlled, NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim, get_states, make_awaiting
@@ -67,22 +66,22 @@ def test_freeze_preserves_ready_at(store: Storage, clock: SimClock) -> None:
 
 @pytest.mark.parametrize("freezes", [1, 2])
 @pytest.mark.parametrize("delay_s", [-60, 0, 5])
-def test_unfrozen_job_is_due_now_but_expires_as_before(
+def test_unfrozen_job_keeps_its_due_time_but_waits_from_now(
     store: Storage, clock: SimClock, delay_s: int, freezes: int
 ) -> None:
-    due = clock.now() + timedelta(seconds=max(delay_s, 0))
-    [job_id] = add(store, clock, ready_at=clock.now() + timedelta(seconds=delay_s), meta={"tenant": 7})
+    due = clock.now() + timedelta(seconds=delay_s)
+    [job_id] = add(store, clock, ready_at=due, meta={"tenant": 7})
     for _ in range(freezes):
         store.control(Freeze(), [job_id], now=clock.now())
-        clock.advance(78)
+        clock.advance(78.123)
         store.control(Unfreeze(), [job_id], now=clock.now())
     job = store.get_job(job_id)
-    assert (job.ready_at, get_due_at(job), job.meta["tenant"]) == (clock.now(), due, 7)
+    assert (job.ready_at, job.meta["tenant"]) == (due, 7)
     assert store.queue_stats(now=clock.now())[0].oldest_ready_at == clock.now()
 
 
 @pytest.mark.parametrize("has_deadline", [True, False])
-def test_unfrozen_wait_is_due_now_only_if_its_deadline_has_passed(
+def test_unfrozen_wait_counts_from_now_if_its_deadline_has_passed(
     store: Storage, clock: SimClock, has_deadline: bool
 ) -> None:
     [job] = add_running(store, clock)
@@ -92,7 +91,19 @@ def test_unfrozen_wait_is_due_now_only_if_its_deadline_has_passed(
     clock.advance(78)
     store.control(Unfreeze(), [job.id], now=clock.now())
     after = store.get_job(job.id)
-    assert (after.state, after.ready_at, after.meta) == ("awaiting", deadline and clock.now(), job.meta)
+    assert (after.state, after.ready_at, after.meta == job.meta) == ("awaiting", deadline, not has_deadline)
+    assert store.queue_stats(now=clock.now())[0].oldest_ready_at == (deadline and clock.now())
+
+
+def test_unfrozen_jobs_do_not_hide_the_wait_of_a_job_behind_them(store: Storage, clock: SimClock) -> None:
+    ids = add(store, clock, 3)
+    store.control(Freeze(), ids, now=clock.now())
+    clock.advance(10)
+    since = clock.now()
+    add(store, clock)
+    clock.advance(600)
+    store.control(Unfreeze(), ids, now=clock.now())
+    assert store.queue_stats(now=clock.now())[0].oldest_ready_at == since
 
 
 def test_freezing_ready_job_clears_await_columns(store: Storage, clock: SimClock) -> None:

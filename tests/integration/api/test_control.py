@@ -19,6 +19,7 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound
 from django_belay.testing import drain
+from django_belay.testing.clock import SimClock
 from tests.app import jobs
 from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import park, run, storage
@@ -143,6 +144,26 @@ def test_bulk_operation_processes_all_batches() -> None:
     assert {result.state for result in bulk.retry(where)} == {"ready"}
     assert kept.refresh().state == "ready"
     assert client.get_row(kept.id).queue == "default"
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("gap_s", [0, 1])
+def test_group_freeze_and_unfreeze_keep_the_order(belay_clock: SimClock, gap_s: int) -> None:
+    seen = []
+
+    @job(kind="control.ordered")
+    def ordered(ctx: Any, number: int) -> None:
+        seen.append((number, ctx.meta))
+
+    ids = []
+    for number in range(7):
+        ids.append(ordered.enqueue(number).id)
+        belay_clock.advance(gap_s)
+    bulk.freeze(bulk.where(ids=ids[1:6]))
+    belay_clock.advance(78)
+    assert sum(result.done for result in bulk.unfreeze(bulk.where(states=["paused"]))) == 5
+    drain()
+    assert seen == [(number, {}) for number in range(7)]
 
 
 @pytest.mark.usefixtures("small_batches")

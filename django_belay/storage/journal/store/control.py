@@ -34,7 +34,7 @@ from django_belay.records.reserved import (
     RESCHEDULED,
     RETRY,
     RETRYING_SCOPE,
-    SERIAL_TURN_KEY,
+    UNFROZEN_AT_KEY,
 )
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.records.step_lines import is_same_time
@@ -170,7 +170,7 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
     if isinstance(action, Cancel):
         delete_signal(txn, RETRYING_SCOPE, str(row["id"]))
     if isinstance(action, Unfreeze):
-        _make_unfrozen_due(txn.edit(row), txn.now_ms)
+        _note_unfrozen(txn.edit(row), txn.now_ms)
     if isinstance(action, Retry):
         updated = txn.edit(row)
         updated["cancel_requested"] = False
@@ -181,18 +181,11 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
                 txn.put("steps", key, {**step, "name": f"{renames[step['name']]}{step['seq']}"})
 
 
-def _make_unfrozen_due(row: Row, now_ms: int) -> None:
-    """Make an overdue job due now, as ``make_unfrozen_due.sql`` does."""
-    due_ms = row["inserted_at"] if row["ready_at"] is None and row["state"] == "ready" else row["ready_at"]
-    if due_ms is None or due_ms >= now_ms:
-        return
-    row["ready_at"] = now_ms
-    if row["started_at"] is None and isinstance(row["meta"], dict):
-        due_ms = max(due_ms, row["inserted_at"])
-        match row["meta"].get(SERIAL_TURN_KEY):
-            case [first_ms, changed_ms] if changed_ms == due_ms:
-                due_ms = first_ms
-        row["meta"] = {**row["meta"], SERIAL_TURN_KEY: [due_ms, now_ms]}
+def _note_unfrozen(row: Row, now_ms: int) -> None:
+    """Store the time if the job is overdue, as ``note_unfrozen.sql`` does."""
+    is_overdue = row["state"] == "ready" if row["ready_at"] is None else row["ready_at"] < now_ms
+    if is_overdue and isinstance(row["meta"], dict):
+        row["meta"] = {**row["meta"], UNFROZEN_AT_KEY: now_ms}
 
 
 def _find_refusal(txn: Transaction, job_id: int, action: Retry) -> str | None:

@@ -379,9 +379,9 @@ class _RecordBuilder:
             row["order"] = next(self._orders) if is_due(row, self._txn.now_ms) else None
             self._jobs[self._txn.keys[job_id].hex()] = {"revision": 1, "set": dict(row)}
             return
-        if row["state"] != "ready":
+        if row["state"] not in ("ready", "paused"):  # A frozen job keeps its place.
             row["order"] = None
-        elif before["state"] != "ready" or before["ready_at"] != row["ready_at"]:
+        elif before["state"] not in ("ready", "paused") or before["ready_at"] != row["ready_at"]:
             row["order"] = next(self._orders) if is_due(row, self._txn.now_ms) else None
         key = self.keys[job_id]
         revision = self._promoted.get(job_id)

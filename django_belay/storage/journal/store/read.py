@@ -14,6 +14,7 @@ from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL, State
 from django_belay.records.lines import SERIAL_LINE
 from django_belay.records.messages import CONTINUED, Inbox, get_first_id, has_continued
+from django_belay.records.unfreezing import get_unfrozen_ms
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.base.declarations import read
 
@@ -197,6 +198,8 @@ class ReadOperations(Operations):
                 by_status["scheduled" if row["state"] == "ready" else "awaiting"] -= 1
                 by_status["ready"] += 1
                 if (ready_at := row["ready_at"]) is not None:
+                    if row["meta"] and (unfrozen_ms := get_unfrozen_ms(row["meta"])):
+                        ready_at = max(ready_at, unfrozen_ms)
                     oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
         for queue, failed in txn.indexes.failed.items():
             if failed:

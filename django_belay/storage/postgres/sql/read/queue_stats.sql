@@ -6,6 +6,7 @@
 -- Jobs that are not due have their own total, "waiting_total". The index orders ready jobs by priority first, so
 -- they are counted per priority. Otherwise, counting the due jobs would pass over all the others.
 -- A wait past its deadline is claimable (§4), so it counts as ready. ORDER BY selects the index of deadlines.
+-- An unfrozen job is ahead of jobs that may have waited for longer. If one is first, 1,000 jobs are compared.
 -- The planner estimates the array of queues at ten rows, and at one with a null LIMIT. Otherwise it would
 -- estimate hundreds and spend seconds on JIT compilation.
 WITH RECURSIVE ready_queue AS (
@@ -89,14 +90,10 @@ SELECT q.queue,
            LIMIT b.waiting_cap) AS c),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j WHERE j.state = 'failed' AND j.queue = q.queue LIMIT b.cap) AS c),
-       (SELECT least(min((SELECT j.ready_at FROM belay_jobs AS j
-                           WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
-                             AND j.ready_at <= %(now)s::timestamptz
-                           ORDER BY j.ready_at LIMIT 1)),
-                     (SELECT j.ready_at FROM belay_jobs AS j
-                       WHERE j.state = 'awaiting' AND j.queue = q.queue AND j.ready_at <= %(now)s::timestamptz
-                       ORDER BY j.ready_at LIMIT 1))
-          FROM unnest(p.priorities) AS w (priority)),
+       (SELECT CASE WHEN min(head.since) > min(head.ready_at)
+                    THEN (SELECT min(due.since) FROM (VALUES (1000)) AS size (n), LATERAL ({first_due}) AS due)
+                    ELSE min(head.since) END
+          FROM (VALUES (1)) AS size (n), LATERAL ({first_due}) AS head),
        b.cap, b.waiting_cap
   FROM queue AS q CROSS JOIN bound AS b
  CROSS JOIN LATERAL (
