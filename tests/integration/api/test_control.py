@@ -14,6 +14,7 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_belay import bulk, client, conf, job, queues
+from django_belay._api import control
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.deferred import Deferred
@@ -170,14 +171,14 @@ def test_group_freeze_and_unfreeze_keep_the_order(belay_clock: SimClock, gap_s: 
 def test_interrupted_bulk_operation_can_be_resumed() -> None:
     jobs.echo.enqueue_many([{"value": n} for n in range(6)])
     where = bulk.where(states=["ready"])
-    run = bulk.control.run
+    run = control.run
 
     def run_once(action: Any, ids: list[int]) -> Any:
         if client.list_jobs(states=["paused"]):
             raise KeyboardInterrupt
         return run(action, ids)
 
-    with mock.patch.object(bulk.control, "run", run_once), pytest.raises(KeyboardInterrupt):
+    with mock.patch.object(control, "run", run_once), pytest.raises(KeyboardInterrupt):
         bulk.freeze(where)
     assert len(client.list_jobs(states=["paused"])) == 2
     assert len(bulk.freeze(where)) == 4
