@@ -6,6 +6,6 @@ keep only their parsing, permissions and wording.
 
 from .risks import find_risks
 from .selections import execute, find_dependents, plan
-from .values import Item, Request, Risk, RiskCode
+from .values import Item, Request, Risk
 
-__all__ = ["Item", "Request", "Risk", "RiskCode", "execute", "find_dependents", "find_risks", "plan"]
+__all__ = ["Item", "Request", "Risk", "execute", "find_dependents", "find_risks", "plan"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import batched, chain
 from typing import TYPE_CHECKING, Final
 
 from django_belay.contract.envelope import decode_or_opaque
@@ -23,19 +23,17 @@ if TYPE_CHECKING:
 BATCH: Final = 500
 
 
-def read_batches(storage: Storage, ids: Sequence[int]) -> Iterator[dict[int, Job | None]]:
+def read_batches(storage: Storage, ids: Iterable[int]) -> Iterator[dict[int, Job | None]]:
     """Map each ID to the last link of its job, if that exists."""
-    for start in range(0, len(ids), BATCH):
-        batch = ids[start : start + BATCH]
-        rows = storage.list_jobs(JobFilter(ids=batch), limit=len(batch))
+    for batch in batched(ids, BATCH, strict=False):
+        rows = storage.list_jobs(JobFilter(ids=list(batch)), limit=len(batch))
         current = {row.id: row for row in rows if not has_continued(row)}
         yield {pk: current.get(pk) or find_job(storage, pk) for pk in batch}
 
 
 def read_outlines(storage: Storage, ids: Iterable[int]) -> Iterator[tuple[int, list[Step]]]:
-    ids = list(ids)
-    for start in range(0, len(ids), BATCH):
-        yield from storage.get_outlines(ids[start : start + BATCH]).items()
+    for batch in batched(ids, BATCH, strict=False):
+        yield from storage.get_outlines(list(batch)).items()
 
 
 def list_spawned(steps: Iterable[Step]) -> list[int]:

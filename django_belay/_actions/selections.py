@@ -174,7 +174,7 @@ class _Pass:
     def _count_effects(self, cancelled: dict[int, Item], group: Container[int]) -> None:
         for pk, steps in relatives.read_outlines(self.storage, cancelled):
             cancelled[pk].undos = len(list_compensations(steps))
-        for found in relatives.read_batches(self.storage, list(cancelled)):
+        for found in relatives.read_batches(self.storage, cancelled):
             for pk, child in relatives.read_children(self.storage, list(filter(None, found.values()))):
                 is_left = not (is_terminal(child.state) or child.id in cancelled or child.id in group)
                 cancelled[pk].children += is_left

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from itertools import chain, groupby, islice, starmap
+from itertools import batched, chain, groupby, starmap
 from operator import itemgetter
 from typing import Any, Final
 
@@ -17,8 +17,7 @@ from django_belay._api.timezones import to_utc
 from django_belay.contract.job import Step as StepRow
 from django_belay.failures import list_generations
 from django_belay.models import Step
-from django_belay.records.old_keys import KEY_LIFETIME as KEY_LIFETIME
-from django_belay.records.old_keys import list_old_calls
+from django_belay.records.old_keys import KEY_LIFETIME, list_old_calls
 from django_belay.records.reserved import ABORT, CALL_KEY, FAILED, UNDO
 
 from .facts import JobFacts, starts_with
@@ -37,8 +36,7 @@ def find_old_calls(
     With ``children``, include the descendants that a retry with children runs again.
     """
     found: dict[int, list[str]] = {}
-    ids = iter(ids)
-    while batch := list(islice(ids, BATCH)):
+    for batch in batched(ids, BATCH, strict=False):
         if children:
             descendants = chain.from_iterable(list_generations(jobs, *batch))
             found |= find_old_calls(jobs, (job.pk for job in descendants), now)

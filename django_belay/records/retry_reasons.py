@@ -1,4 +1,4 @@
-"""The reasons for which ``resumption`` refuses a retry, and a group action skips a job."""
+"""The reasons for which a retry or an unfreeze is refused, and for which an action on a group skips a job."""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Retry, Unfreeze
@@ -25,8 +26,10 @@ def reject_unconfirmed(
     storage: Storage, action: Retry | Unfreeze, job_ids: Sequence[int], now: datetime
 ) -> Iterator[Controlled]:
     """Yield a result for each job that the action would resume if only it had ``confirm``. This changes nothing."""
-    for start in range(0, 0 if action.confirm else len(job_ids), BATCH):
-        jobs = storage.list_jobs(JobFilter(ids=job_ids[start : start + BATCH]), limit=BATCH)
+    if action.confirm:
+        return
+    for batch in batched(job_ids, BATCH, strict=False):
+        jobs = storage.list_jobs(JobFilter(ids=list(batch)), limit=BATCH)
         jobs = [job for job in jobs if _resumes(action, job) or _has_budget(action)]
         for job, steps in _read_old(storage, jobs, now):
             calls = [(job.id, call) for call in list_old_calls(steps, now) if _resumes(action, job)]
