@@ -46,9 +46,9 @@ class Action:
         title: The confirmation page's title and submit label. It includes the job ``count``, because a
             plain "Cancel" button would be ambiguous.
         success_message: The message shown afterward, pluralized by ``count``.
-        build: Returns the action to plan and execute for the form data, which for a plan is its initial data.
-        perform: Otherwise, applies the action to one job. It returns a ``Controlled`` if it may skip the job. If it
-            creates a job, it adds that job's ID to the form data as ``created``.
+        build: Returns the action to pass to ``_actions``, given the form's data. A plan uses its initial data.
+        perform: Applies the action to one job, in place of ``_actions.execute()``. It returns a ``Controlled`` if it
+            may skip the job. If it creates a job, it adds that job's ID to the form data as ``created``.
         log_message: Returns the message for the admin log.
         form: The form on the confirmation page.
         note: Additional text for the confirmation page.
@@ -115,9 +115,7 @@ class Action:
 
 
 def _effects(states: Iterable[State], effect: Text) -> dict[State, Text]:
-    """Map each of ``states`` to ``effect``, in the order of ``STATES``."""
-    wanted = frozenset(states)
-    return {state: effect for state in STATES if state in wanted}
+    return dict.fromkeys(states, effect)
 
 
 def _clear(job_id: int, params: ActionParams) -> Controlled:
@@ -129,10 +127,6 @@ def _to_cancel(params: ActionParams, *, tree: bool = False) -> actions.Cancel:
     return actions.Cancel(
         reason=params.get("reason", ""), interrupt=params.get("interrupt", False), tree=tree
     )
-
-
-def _to_unfreeze(params: ActionParams) -> actions.Unfreeze:
-    return actions.Unfreeze(confirm=params.get("confirm", False))
 
 
 def _move_log_message(params: ActionParams) -> str:
@@ -181,6 +175,17 @@ _RETRY: Final = replace(
     conditions={"ready": retrying_condition},
     note=_("Jobs in a workflow will wait for their dependencies again."),
     order="dependencies first",
+)
+_UNFREEZE: Final = Action(
+    name="unfreeze",
+    label=MENU["unfreeze"],
+    permission=actions.Unfreeze.permission,
+    effects=_effects(actions.Unfreeze.states, _("Becomes ready again, or continues waiting for its signal.")),
+    title=ngettext_lazy("Unfreeze %(count)s job", "Unfreeze %(count)s jobs", "count"),
+    success_message=ngettext_lazy("%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"),
+    build=lambda params: actions.Unfreeze(confirm=params.get("confirm", False)),
+    log_message=lambda params: gettext("Unfrozen."),
+    form=repair.ResumeForm,
 )
 _ALL: Final = (
     _RETRY,
@@ -246,10 +251,7 @@ _ALL: Final = (
         name="fork",
         label=_("Fork"),
         permission="retry_job",
-        effects=_effects(
-            STATES,
-            _("A new job keeps its earlier steps and runs the rest again."),
-        ),
+        effects=_effects(STATES, _("A new job keeps its earlier steps and runs the rest again.")),
         title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
         perform=fork.fork,
@@ -364,35 +366,17 @@ _ALL: Final = (
         build=lambda params: actions.Freeze(),
         log_message=lambda params: gettext("Frozen."),
     ),
-    Action(
-        name="unfreeze",
-        label=MENU["unfreeze"],
-        permission=actions.Unfreeze.permission,
-        effects=_effects(
-            actions.Unfreeze.states, _("Becomes ready again, or continues waiting for its signal.")
-        ),
-        title=ngettext_lazy("Unfreeze %(count)s job", "Unfreeze %(count)s jobs", "count"),
-        success_message=ngettext_lazy(
-            "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
-        ),
-        build=_to_unfreeze,
-        log_message=lambda params: gettext("Unfrozen."),
-        form=repair.ResumeForm,
-    ),
-    Action(
+    _UNFREEZE,
+    replace(
+        _UNFREEZE,
         name="accept_divergence",
         label=_("Accept divergence"),
-        permission=actions.Unfreeze.permission,
         effects=_effects(
             actions.Unfreeze.states, _("Continues past this divergence. Completed steps are kept.")
         ),
         title=ngettext_lazy(
             "Accept the divergence of %(count)s job", "Accept the divergences of %(count)s jobs", "count"
         ),
-        success_message=ngettext_lazy(
-            "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
-        ),
-        build=_to_unfreeze,
         perform=divergences.accept,
         log_message=lambda params: gettext("Divergence accepted."),
         form=divergences.AcceptDivergenceForm,

@@ -109,14 +109,14 @@ class ForkForm(BudgetForm):
             self.initial["step"] = advised[0]
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
-        readable = steps if has_perm(self.request, "view_job_payload") else ()
+        readable = steps if self.facts.with_payloads else ()
         choices = _label_points(points, steps, find_prompts((step.name, step.value) for step in readable))
         undone = list_undone(steps)
         ran = [step for step in undone if step.name not in self.facts.holders]
         first = min(points, key=points.__getitem__, default="")
         can_start_afresh = bool(ran) and not describe_repeated(self.facts, HTML, first or None)
         if can_start_afresh and not any(find_undone_step(step.name) for step in ran):
-            self._start_afresh(points, ran)
+            self._start_afresh(first, ran)
         elif sentences and not self.fields["step"].help_text:
             self.fields["step"].help_text = HTML.join(" ", sentences)
         elif not undone and list_compensations(steps) and not self.fields["step"].help_text:
@@ -177,7 +177,7 @@ class ForkForm(BudgetForm):
         if not refusal:
             del self.fields["confirm"]
 
-    def _start_afresh(self, points: dict[str, int], undone: Sequence[StepRow]) -> None:
+    def _start_afresh(self, first: str, undone: Sequence[StepRow]) -> None:
         """Name the job's compensations, and preselect the point from which a fork reuses nothing."""
         names = ", ".join(dict.fromkeys(get_step_name(step.name) for step in undone))
         text = gettext(
@@ -185,7 +185,7 @@ class ForkForm(BudgetForm):
         )
         self.fields["step"].help_text = format_html(text, names=format_name(names))
         if not self.initial["step"]:
-            self.initial["step"] = min(points, key=points.__getitem__, default="")
+            self.initial["step"] = first
 
     def _omit_decided(self, points: dict[str, int], undecided: int) -> dict[str, int]:
         """Return the points from which a fork reuses no approval's decision, and explain any omissions."""

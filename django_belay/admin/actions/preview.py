@@ -9,7 +9,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_belay import _actions, conf
 from django_belay._actions import Item
-from django_belay._api.formatting import DisplayCount, format_number
+from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import HTML
 from django_belay.admin.payload import sanitize
 from django_belay.db import require_owner
@@ -64,7 +64,9 @@ class Preview:
     def pin(self) -> None:
         """Limit the run to the jobs that the page says may change, and count the others as skipped."""
         self.run.pinned_ids = []
-        for item in (item for item in self.items if item.is_selected):
+        for item in self.items:
+            if not item.is_selected:
+                continue
             is_tree_root = self.action.recursive and item.code == "wrong_state"
             if item.done or is_tree_root or item.job_id in self._confirmable:
                 self.run.pinned_ids.append(item.job_id)
@@ -82,10 +84,7 @@ class Preview:
             items = self._plan(children=True, confirm=True, dependents=False)
             self.params["children"] = bool(_list_changed(items))
             if count := sum(item.done and not item.is_selected for item in items):
-                text = ngettext(
-                    "This retries %(count)s more job.", "This retries %(count)s more jobs.", count
-                )
-                fields["children"].help_text = text % {"count": DisplayCount(count)}
+                fields["children"].help_text = _describe_added(count)
             elif not self.params["children"]:
                 self.warnings.append(gettext("A child job cannot be retried, so this job may fail again."))
         if not self.params.get("children"):
@@ -124,9 +123,8 @@ class Preview:
             Job.objects.filter(pk__in=ids[:MAX_LISTED_NAMES]).order_by("pk").values_list("wf_name", flat=True)
         )
         if listed := ", ".join(map(sanitize, dict.fromkeys(names))):
-            more = ngettext("This retries %(count)s more job.", "This retries %(count)s more jobs.", len(ids))
             text += " " + gettext("They include: %(names)s.") % {"names": listed}
-            text += " " + more % {"count": DisplayCount(len(ids))}
+            text += " " + _describe_added(len(ids))
         fields["dependents"].help_text = text
 
     def _describe_effects(self, changed: Sequence[Item]) -> Iterator[str]:
@@ -148,6 +146,11 @@ class Preview:
                 "%(count)s unfinished child jobs will continue. To stop them too, choose “Cancel with descendants”.",
                 count,
             ) % {"count": format_number(count)}
+
+
+def _describe_added(count: int) -> str:
+    text = ngettext("This retries %(count)s more job.", "This retries %(count)s more jobs.", count)
+    return text % {"count": format_number(count)}
 
 
 def _list_changed(items: Sequence[Item]) -> list[int]:

@@ -25,7 +25,7 @@ MAX_COUNTED_SKIPS: Final = 10_000
 MAX_COUNTED_IN_GROUPS: Final = 2_000
 #: Time limit for each count, which matters for unindexed filters.
 COUNT_TIMEOUT_S: Final = 1.0
-#: Unplanned selections up to this size are pinned by ID, so jobs that match the query later are not affected.
+#: An action without a plan pins up to this many jobs by ID, so jobs that match the query later are not affected.
 MAX_PINNED_IDS: Final = 1_000
 #: Number of jobs counted per query.
 BATCH_SIZE: Final = 10_000

@@ -98,12 +98,12 @@ def confirm(
 ) -> HttpResponse:
     """Display the confirmation page, with the jobs that the action will change and those that it will skip."""
     jobs = _selected_jobs(model_admin, request, run)
-    # The plan decides about jobs that were selected by ID. A failure group has only jobs in the right states.
-    is_whole = bool(run.groups) or (run.ids is not None and action.perform is None)
-    to_change = jobs if is_whole and not run.groups else scope.to_change(action, jobs)
+    # The plan checks the states of jobs that were selected by ID. A failure group has only jobs in the right states.
+    plan_checks_states = run.ids is not None and action.perform is None
+    to_change = jobs if plan_checks_states else scope.to_change(action, jobs)
     limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
     found = scope.count_by_state(to_change, run, limit=limit)
-    to_skip = scope.select_by_ids([]) if is_whole else scope.to_skip(action, jobs)
+    to_skip = scope.select_by_ids([]) if plan_checks_states or run.groups else scope.to_skip(action, jobs)
     unsuited = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
     is_truncated = found.has_more and jobs.requires_scan and not run.groups
     # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
