@@ -43,7 +43,7 @@ def list_spawned(steps: Iterable[Step]) -> list[int]:
 
 
 def read_children(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Job]]:
-    """Yield the children of each of the jobs' links, with the job's ID. Only those that spawned any cost a query."""
+    """Yield the children of each of the jobs' links, with the job's ID. Only a link that spawned costs a query."""
     owners = {
         pk: job.id
         for job in jobs
@@ -83,7 +83,7 @@ def list_aborted_generations(storage: Storage, job_id: int) -> list[list[int]]:
 
 
 class Ancestry:
-    """The ancestors of some jobs, up to but without ``root_id``. Each generation costs about one query."""
+    """The ancestors of some jobs, up to but not including ``root_id``. Each generation costs about one query."""
 
     def __init__(self, storage: Storage, jobs: Iterable[Job], root_id: int | None = None) -> None:
         #: The row that spawned each job or ancestor, and the last link of that row's job. A pruned one is in neither.

@@ -113,10 +113,8 @@ def _find_owing(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Ri
     for pk, steps in read_outlines(storage, aborted):
         job, names = aborted[pk], {step.name for step in steps}
         latest = Cancellation.latest(pk, job.errors)
-        is_replayed, is_compensated = (
-            job.state == "cancelled" and NEEDED in names,
-            bool(list_compensations(steps)),
-        )
+        is_replayed = job.state == "cancelled" and NEEDED in names
+        is_compensated = bool(list_compensations(steps))
         if not (is_replayed or is_compensated):
             continue
         cleanups = filter(None, map(storage.find_by_unique_key, find_current_keys(pk, job.errors, steps)))

@@ -1,4 +1,4 @@
-"""Work through a selection. A plan and an execution are the same code, which a plan runs against a ``Forecast``."""
+"""Work through a selection. A plan runs the same code as an execution, but against a ``Forecast``."""
 
 from __future__ import annotations
 
@@ -130,9 +130,8 @@ class _Pass:
                 others.append(Item(result=result, is_selected=False))
             else:
                 item.result, item.is_deferred = result, self.is_deferred and result.done
-        for (
-            item
-        ) in by_id.values():  # It has continued since it was checked, so its result is among the others.
+        # These jobs have continued since they were checked, so their results are among the others.
+        for item in by_id.values():
             item.result = Controlled.refused(item.job_id, "succeeded")
         return others
 
@@ -159,10 +158,8 @@ class _Pass:
         ids = list(chain(*reversed(generations)))
         items = self._check(plain, ids, set(ids), is_selected=False, root_id=root.job_id)
         refusals = (one for one in forecast.run(plain, ids) if not one.done and one.state in Retry.states)
-        skipped = [item for item in items if item.risk] or [
-            Item(result=one, is_selected=False) for one in refusals
-        ]
-        if skipped:
+        at_risk = [item for item in items if item.risk]
+        if skipped := at_risk or [Item(result=one, is_selected=False) for one in refusals]:
             root.result = replace(root.result, reason=f"child job {skipped[0].job_id} cannot be retried")
             return skipped
         by_id = {item.job_id: item for item in items if item.done}
@@ -181,7 +178,7 @@ class _Pass:
 
 
 def _may_change(action: Action, job: Job) -> bool:
-    """Return false if the job's state rules out the action, so that this is the reason to give."""
+    """Return whether the job's state may allow the action. If not, the reason to give is its state, not a risk."""
     match action:
         case Retry(force=force) if job.state == "ready" or (force and is_frozen_by_handler(job)):
             return True

@@ -84,7 +84,7 @@ def _is_over_budget(action: Retry, status: RunStatus) -> bool:
 
 
 def _get_handler_step(job: Job) -> str | None:
-    """Return none for a job that has been resumed since its last error, even if an operator then froze it."""
+    """Return the step that a stopped job's handler called. A job that was resumed and then frozen by hand has none."""
     is_stopped = job.state in Retry.states or (job.await_scope or "").startswith(MISMATCH_SCOPE)
     return (get_handler_step(job.errors) or get_fallback_step(job.errors)) if is_stopped else None
 

@@ -217,11 +217,11 @@ class Tools:
         A job is skipped if its work may have been undone, or if it could repeat a payment. Show the user the reason.
         Only if they agree, retry that job alone, with confirm.
         """
-        request = _build_request(Retry(after_compensations=after_compensations, confirm=confirm), job_ids)
-        message = "Retried through MCP." + (
-            " Continued after its compensations." if after_compensations else ""
-        )
-        items = self._act(dataclasses.replace(request, children=children), job_ids, message, confirm=confirm)
+        action = Retry(after_compensations=after_compensations, confirm=confirm)
+        message = "Retried through MCP."
+        if after_compensations:
+            message += " Continued after its compensations."
+        items = self._act(action, job_ids, message, confirm=confirm, children=children)
         return _report(items, cancelled_dependents=[row.id for row in find_dependents(items)])
 
     def cancel_jobs(
@@ -232,8 +232,8 @@ class Tools:
         A job is skipped if cancelling it could lose or undo another job's work. Show the user the reason. Only if they
         agree, cancel that job alone, with confirm.
         """
-        request = _build_request(Cancel(reason=reason, interrupt=interrupt), job_ids)
-        return _report(self._act(request, job_ids, "Cancelled through MCP.", confirm=confirm))
+        action = Cancel(reason=reason, interrupt=interrupt)
+        return _report(self._act(action, job_ids, "Cancelled through MCP.", confirm=confirm))
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:
         """Send a signal with a JSON payload to a job. It waits for its await_name, or its awaited_signals."""
@@ -276,9 +276,18 @@ class Tools:
                 "Grant it, or choose another user with --user."
             )
 
-    def _act(self, request: Request, job_ids: list[int], message: str, *, confirm: bool) -> list[Item]:
-        """Execute a request. An assistant is not a person, so one job's risk needs ``confirm``."""
-        at, planned = timezone.now(), [] if request.is_group else list(plan(request, job_ids))
+    def _act(
+        self,
+        action: Retry | Cancel,
+        job_ids: list[int],
+        message: str,
+        *,
+        confirm: bool,
+        children: bool = False,
+    ) -> list[Item]:
+        """Apply and log an action. No person has been shown a single job's risk, so it needs ``confirm``."""
+        at, request = timezone.now(), Request(action, is_group=len(set(job_ids)) > 1, children=children)
+        planned = [] if request.is_group else list(plan(request, job_ids))
         if risky := next((item for item in planned if item.is_selected and item.risk), None):
             assert risky.risk is not None
             if not confirm:  # One confirmation covers both reasons, so give both.
@@ -296,10 +305,6 @@ class Tools:
         if job_ids:
             jobs = failures.stored_jobs().filter(pk__in=job_ids).only("kind")
             admin_log.add_entries(self._get_user().pk, jobs, message, at=at)
-
-
-def _build_request(action: Retry | Cancel, job_ids: Collection[int]) -> Request:
-    return Request(action, is_group=len(set(job_ids)) > 1)
 
 
 def _report(items: Sequence[Item], **extra: Any) -> str:

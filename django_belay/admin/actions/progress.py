@@ -52,9 +52,10 @@ def advance(
             changed, processed = list[Item](), set[int]()
             try:
                 for item in _process_batch(run, action, batch, group):
-                    changed += [item] if item.done or item.reason == DIVERGED else []
-                    # A descendant or a dependent may also be selected.
-                    processed.update([item.job_id] if item.job_id in group else [])
+                    if item.done or item.reason == DIVERGED:
+                        changed.append(item)
+                    if item.job_id in group:  # A descendant or a dependent may also be selected.
+                        processed.add(item.job_id)
                 processed.update(batch)
             finally:
                 pending = {pk: None for pk in pending if pk not in processed}

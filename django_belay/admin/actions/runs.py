@@ -86,10 +86,8 @@ class ActionRun:
     def to_token(self, user_id: object) -> str:
         """Serialize the run as a signed token that is valid only for this user."""
         data = asdict(self)
-        for name in (
-            "ahead",
-            "pinned_ids",
-        ):  # The IDs are mostly consecutive, so their differences compress well.
+        # The IDs are mostly consecutive, so their differences compress well.
+        for name in ("ahead", "pinned_ids"):
             data[name] = data[name] and [after - before for before, after in pairwise([0, *data[name]])]
         return signing.dumps(data, salt=_salt(user_id), compress=True)
 
@@ -109,10 +107,8 @@ class ActionRun:
 
     def start(self, params: ActionParams) -> None:
         """Record the form data. The same page with other data is another run."""
-        self.params, self.key = (
-            params,
-            salted_hmac(self.key, repr(params), algorithm="sha256").hexdigest()[:16],
-        )
+        self.params = params
+        self.key = salted_hmac(self.key, repr(params), algorithm="sha256").hexdigest()[:16]
 
     def save(self, session: SessionBase, user_id: object) -> None:
         """Keep the progress in case the response is lost. The form data may have a payload, so it is left out."""

@@ -177,10 +177,8 @@ class Command(PrintingCommand):
 
     def _fork(self, options: dict[str, Any]) -> None:
         point, budget = options["from_step"], _parse_budget(options)
-        job_id, flags = (
-            client.get(options["id"]).job.id,
-            {name: options[name] for name in ("force", "replace")},
-        )
+        job_id = client.get(options["id"]).job.id
+        flags = {name: options[name] for name in ("force", "replace")}
         _, kept = prepare_fork(job_id, point, budget, **flags)
         if not wait_for_index():
             arguments.warn(self.stderr, "The journal's index is behind, so warnings may be missing.")
@@ -266,11 +264,12 @@ class Command(PrintingCommand):
         return execute(replace(request, accepted=accepted), ids)
 
     def _warn_about_risks(self, items: Sequence[Item]) -> list[str]:
-        """Describe the chosen job's risk if the plan changes anything, and return its code."""
+        """Describe the chosen job's risk if the plan changes anything, and return the codes of its risks."""
         risks = {item.job_id: item.risk for item in items if item.is_selected and item.risk}
-        with translation.override("en"):
-            for job_id, risk in risks.items() if any(item.done for item in items) else ():
-                arguments.warn(self.stderr, f"Job {job_id}: {describe_risk(risk, Style())}")
+        if any(item.done for item in items):
+            with translation.override("en"):
+                for job_id, risk in risks.items():
+                    arguments.warn(self.stderr, f"Job {job_id}: {describe_risk(risk, Style())}")
         return [risk.code for risk in risks.values()]
 
     def _advise(self, name: str, items: Sequence[Item]) -> None:
@@ -394,9 +393,9 @@ class _Result(NamedTuple):
             return "skipped"
         if self.is_plan:
             return "would be done"
-        return (
-            "done after commit" if self.item.is_deferred else "requested" if self.item.requested else "done"
-        )
+        if self.item.is_deferred:
+            return "done after commit"
+        return "requested" if self.item.requested else "done"
 
     @property
     def reason(self) -> str | None:
