@@ -462,3 +462,32 @@ def test_interrupting_one_job_of_a_chunk_repeats_no_work(project):
     states = interrupt_in_chunk(project, "mail", [2])
     assert [note for note in project.notes() if "mailed" in note] == ["mailed 0", "mailed 1", "mailed 2"]
     assert states == ["succeeded"] * 3
+
+
+@both_storages
+@pytest.mark.parametrize("cause", ["timeout", "shutdown"])
+def test_interruption_withdraws_only_the_successes_that_it_rolls_back(project, cause):
+    jobs = """
+        from django_belay import Chunk
+
+        @job(queue="chunks", chunk=Chunk(size=2, gather=2), timeout=TIMEOUT)
+        def load(ctx, items: list[dict]):
+            for index, item in enumerate(items):
+                with transaction.atomic():
+                    query("INSERT INTO loaded VALUES (%s)", item["number"])
+                    ctx.succeed(index)
+                    if index == 1:
+                        note("paused")
+                        wait_for("never")
+    """
+    project.create(jobs.replace("TIMEOUT", "3" if cause == "timeout" else "600"), SHUTDOWN_GRACE=2, **FAST)
+    project.sql("CREATE TABLE loaded (number integer)")
+    project.python("load.enqueue(number=0); load.enqueue(number=1)")
+    if cause == "shutdown":
+        worker = project.start_worker()
+        project.until(project.notes)
+        worker.terminate()
+        worker.wait(60)
+    project.work()
+    assert [job["state"] for job in project.jobs()] == ["succeeded"] * 2
+    assert project.sql("SELECT number FROM loaded ORDER BY number") == [(0,), (1,)]

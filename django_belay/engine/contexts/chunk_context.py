@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NoReturn, TypeAlias
@@ -46,7 +46,7 @@ class ChunkContext:
         id: The id of the first job.
     """
 
-    __slots__ = ("_debits", "_outcomes", "_run", "_services", "id", "job", "jobs", "kind")
+    __slots__ = ("_debits", "_outcomes", "_rollbacks", "_run", "_services", "id", "job", "jobs", "kind")
 
     def __init__(self, run: Run, members: Sequence[Run], services: durable.Services) -> None:
         self.jobs = tuple(member.job for member in members)
@@ -56,6 +56,8 @@ class ChunkContext:
         self._run = run
         self._services = services
         self._outcomes: dict[int, ItemOutcome] = {}
+        # For each success that was marked in an atomic() block, a function that tells whether it has rolled back.
+        self._rollbacks: dict[int, Callable[[], bool]] = {}
         self._debits = durable.debits.Debits(run, services, members=members)
 
     @property
@@ -69,8 +71,15 @@ class ChunkContext:
         return JobLog(logger, [job.id for job in self.jobs], fields)
 
     def succeed(self, index: int, result: JSON = None) -> None:
-        """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``."""
-        self._set_outcome(index, Result(result))
+        """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``.
+
+        Inside ``atomic()``, the mark is withdrawn if the block is rolled back and the call is interrupted, as by
+        a timeout or a shutdown.
+        """
+        with self._run.uninterrupted():
+            self._set_outcome(index, Result(result))
+            if watch := self._services.hooks.find_block():
+                self._rollbacks[index] = watch(lambda: None)
 
     def fail_item(self, index: int, error: BaseException | str) -> None:
         """Fail the attempt of the job at ``index``.
@@ -93,6 +102,7 @@ class ChunkContext:
         if type(index) is not int or not 0 <= index < len(self.jobs):
             raise IndexError(f"index must be an integer from 0 to {len(self.jobs) - 1}, got {index!r:.40}.")
         self._outcomes[index] = outcome
+        self._rollbacks.pop(index, None)
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count the whole chunk's actual usage against a rate limit, replacing the estimates of its jobs.
@@ -128,7 +138,12 @@ class ChunkContext:
 
     def endings_after(self, error: BaseException) -> list[ItemOutcome]:
         """Return each job's outcome, given the exception that the function raised. Internal."""
-        return [self._outcomes.get(index, error) for index in range(len(self.jobs))]
+        outcomes = dict(self._outcomes)
+        if self._run.is_interrupted:
+            for index, is_rolled_back in list(self._rollbacks.items()):
+                if is_rolled_back():
+                    outcomes[index] = error
+        return [outcomes.get(index, error) for index in range(len(self.jobs))]
 
     def _parse_return_value(self, returned: object) -> list[ItemOutcome]:
         if returned is None:

@@ -355,9 +355,7 @@ class Runner:
         except BaseException as error:
             run.end()
             outcomes = context.endings_after(error)
-        if (
-            run.pending is Interrupted
-        ):  # It may have rolled back the work of a job that is marked as succeeded.
+        if run.pending is Interrupted:  # Every job in the call was cancelled, whatever the code did next.
             return [Cancel(CANCEL_REQUESTED) for _ in valid]
         return outcomes
 
