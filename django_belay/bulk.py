@@ -158,7 +158,7 @@ def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int
 
 def _apply(action: Action, jobs: JobFilter, limit: int | None) -> list[Controlled]:
     items = execute(Request(action, is_group=True), _find_ids(jobs, action.states, limit))
-    return [item.result for item in items]
+    return sorted((item.result for item in items), key=lambda result: -result.job_id)
 
 
 def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> Iterator[int]:

@@ -36,6 +36,16 @@ def read_outlines(storage: Storage, ids: Iterable[int]) -> Iterator[tuple[int, l
         yield from storage.get_outlines(list(batch)).items()
 
 
+def sort_parents_first(storage: Storage, ids: Iterable[int]) -> list[int]:
+    """Move child jobs to the end, oldest first. A child that is cancelled before its parent would fail it."""
+    is_child = {
+        pk: job is not None and job.parent_id is not None
+        for found in read_batches(storage, ids)
+        for pk, job in found.items()
+    }
+    return sorted(is_child, key=lambda pk: pk if is_child[pk] else 0)
+
+
 def list_spawned(steps: Iterable[Step]) -> list[int]:
     """Return the IDs of the child jobs that these records started."""
     values = (decode_or_opaque(step.value) for step in steps if step.name.startswith(SPAWN))
@@ -75,7 +85,11 @@ def list_aborted_generations(storage: Storage, job_id: int) -> list[list[int]]:
     """Return the IDs of the children that a retry with children runs again, then of theirs, and so on."""
     generations, ids = list[list[int]](), [job_id]
     while True:
-        pages = (iter_aborted_children(storage, pk, steps) for pk, steps in read_outlines(storage, ids))
+        pages = (
+            iter_aborted_children(storage, pk, steps)
+            for pk, steps in read_outlines(storage, ids)
+            if pk == job_id or any(step.name.startswith(SPAWN) for step in steps)  # No query for each leaf.
+        )
         ids = sorted(child.id for page in chain.from_iterable(pages) for child in page)
         if not ids:
             return generations

@@ -10,10 +10,18 @@ from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Resche
 from django_belay.contract.error_entry import is_dismissed
 from django_belay.contract.job import Job
 from django_belay.contract.state import is_terminal
-from django_belay.records.cleanup import COMPENSATING, NEEDED, STARTED, Cancellation, find_current_keys
+from django_belay.records.cleanup import (
+    COMPENSATING,
+    NEEDED,
+    STARTED,
+    Cancellation,
+    find_current_keys,
+    is_unfinished_cleanup,
+)
 from django_belay.records.compensations import has_work_to_undo, list_compensations
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import get_first_id
+from django_belay.records.reserved import CLEANUP
 
 from .forecast import get_parked_state
 from .relatives import Ancestry, list_spawned, read_descendants, read_outlines
@@ -59,6 +67,8 @@ def find_risks(
 
 
 def _is_settled(job: Job) -> bool:
+    if job.kind.startswith(CLEANUP) and not is_unfinished_cleanup(job.kind, job.state, job.errors):
+        return is_terminal(job.state)
     return job.state == "succeeded" or (is_terminal(job.state) and is_dismissed(job.errors))
 
 
@@ -66,7 +76,8 @@ def _find_cleanups(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int,
     """Yield the unsettled cleanup jobs, and the jobs that a cleanup has spawned, with their descendants."""
     jobs = [job for job in jobs if not _is_settled(job)]
     ancestry = Ancestry(storage, jobs)
-    aborted = [row.id for row in ancestry.rows.values() if row.state in Retry.states or row.cancel_requested]
+    rows = (row for row in ancestry.rows.values() if row.input != ERASED)
+    aborted = [row.id for row in rows if row.state in Retry.states or row.cancel_requested]
     # A cleanup job's children have the original as their parent, whose history doesn't list them.
     earlier_children = {
         pk: set(list_spawned(takewhile(lambda step: step.name not in _CLEANUP_STARTS, steps)))
@@ -127,9 +138,10 @@ def _find_owing(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Ri
 
 
 def _find_needed(storage: Storage, jobs: Sequence[Job]) -> Iterator[tuple[int, Risk]]:
-    """Yield the succeeded jobs whose parent or workflow is unfinished."""
+    """Yield the succeeded jobs whose parent, its cleanup or their workflow is unfinished."""
     jobs = [job for job in jobs if job.state == "succeeded"]
-    parents = {pk for pk, row in Ancestry(storage, jobs).rows.items() if not is_terminal(row.state)}
+    rows = list(Ancestry(storage, jobs).rows.values())
+    parents = {row.id for row in rows if not is_terminal(row.state)}.union(dict(_find_owing(storage, rows)))
     workflows = set(filter(storage.has_open_member, {job.workflow_id for job in jobs if job.workflow_id}))
     for job in jobs:
         if job.parent_id in parents or job.workflow_id in workflows:

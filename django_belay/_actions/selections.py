@@ -69,6 +69,8 @@ class _Pass:
     def iter_items(self, ids: Iterable[int], group: Container[int] | None) -> Iterator[Item]:
         if group is None and isinstance(self.action, Retry | Cancel):  # Their risks depend on the other jobs.
             ids = group = dict.fromkeys(ids)
+            if isinstance(self.action, Cancel) and len(ids) > 1:
+                ids = relatives.sort_parents_first(self.storage, ids)
         ids, seen = iter(ids), set[int]()
         # A retry needs all the IDs at once to order them. The storage commits them in batches itself.
         while batch := list(islice(ids, None if isinstance(self.action, Retry) else relatives.BATCH)):

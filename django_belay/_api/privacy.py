@@ -7,15 +7,17 @@ display. Never store one, or use it as the initial value of a form.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any, Final
 
-from django_belay._compat.sensitive_variables import is_marked
+from django_belay._compat.sensitive_variables import is_marked, is_sensitive
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.names import parse_job_scope, parse_workflow_scope
 from django_belay.contract.outcome import MISMATCH_SCOPE
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.erasure import ERASED
+from django_belay.records.reserved import CLEANUP
 from django_belay.registry import JobDefinition, registry
 from django_belay.utils.masking import MASK
 
@@ -37,6 +39,14 @@ def is_sensitive_argument(definition: JobDefinition, name: str) -> bool:
     parameters = definition.codec.call_signature.parameters
     rest = (one.name for one in parameters.values() if one.kind is one.VAR_KEYWORD)
     return name not in parameters and any(is_marked(function, one) for one in rest)
+
+
+def is_sensitive_in_step(kind: str, function: Callable[..., Any], name: str) -> bool:
+    """Return whether a step, a caller or the job marks a name. An undo runs without its job's function as a caller."""
+    definition = registry.find(kind.removeprefix(CLEANUP))
+    return is_sensitive(function, name) or (
+        definition is not None and is_sensitive_argument(definition, name)
+    )
 
 
 def has_sensitive_argument(kind: str) -> bool:

@@ -14,9 +14,9 @@ from django_belay._api.outcome_signals import (
     send_finished,
     task_listeners,
 )
+from django_belay._api.privacy import is_sensitive_in_step
 from django_belay._compat import django_values
 from django_belay._compat.django import has_receivers
-from django_belay._compat.sensitive_variables import is_sensitive
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
@@ -42,7 +42,7 @@ def project_hooks() -> Hooks:
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
         watch_transactions=watch_transactions,
-        is_sensitive=is_sensitive,
+        is_sensitive=is_sensitive_in_step,
         django_values=django_values,
         watch_callbacks=watch_callbacks,
         find_block=find_block,

@@ -26,10 +26,8 @@ from django_belay.exceptions import BelayError, Unavailable
 class ObjectActionAdmin(BelayModelAdmin):
     """Base admin for pages that offer actions on named objects."""
 
-    object_actions: ClassVar[
-        Sequence[pages.object_actions.ObjectAction]
-        | classproperty[Sequence[pages.object_actions.ObjectAction]]
-    ] = ()
+    #: A sequence of ``ObjectAction``, or a ``classproperty`` that imports one.
+    object_actions: ClassVar[Any] = ()
 
     def get_action_url(self) -> URLPattern:
         view = self.admin_site.admin_view(self.action_view)

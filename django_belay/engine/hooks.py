@@ -81,7 +81,8 @@ class Hooks:
         before_process: Called with the socket of a new job process, before anything else is sent on it.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
         watch_callbacks: Like ``watch_transactions``, but watches only their commit callbacks.
-        is_sensitive: Whether the project has marked a function's parameter, given by name, as a secret.
+        is_sensitive: Whether the project has marked a parameter as a secret, given the job's kind, the step's function
+            and the name.
         django_values: The functions that read Django's objects in a step's arguments, if there is a project.
         find_block: Returns a ``WatchBlock`` if the calling thread is in an ``atomic()`` block.
         describe_instance: Returns a reference to a saved model instance, which ``load_instance`` takes.
@@ -113,7 +114,7 @@ class Hooks:
     is_replay_in_block: Callable[[], bool] = lambda: False
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
     watch_callbacks: Callable[[], Sequence[WatchedCallbacks]] = tuple
-    is_sensitive: Callable[[Callable[..., Any], str], bool] = lambda *_: False
+    is_sensitive: Callable[[str, Callable[..., Any], str], bool] = lambda *_: False
     django_values: DjangoValues | None = None
     find_block: Callable[[], WatchBlock | None] = lambda: None
     describe_instance: Callable[[Any], Any] = lambda instance: instance

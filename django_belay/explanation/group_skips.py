@@ -42,7 +42,7 @@ def describe_risk(risk: Risk, style: Style) -> str:
             )
         case "owed_undo":
             text = _(
-                "The cleanup of job {id} is unfinished, and needs this job. Its remaining undos may never run."
+                "The cleanup of job {id} is unfinished, and needs this job. Its remaining compensations may never run."
             )
         case "undoes_ancestor":
             text = _(

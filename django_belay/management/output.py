@@ -114,7 +114,9 @@ class PrintingCommand(ParsingCommand):
         else:
             write_table(self.stdout, columns, [row(item) for item in items])
 
-    def write_results(self, name: str, results: Iterator[ResultT], action: str) -> list[ResultT]:
+    def write_results(
+        self, name: str, results: Iterator[ResultT], action: str, *, is_plan: bool
+    ) -> list[ResultT]:
         """Write the result of an action for each item as it arrives, followed by the totals.
 
         Results obtained before an interruption are still written.
@@ -128,7 +130,7 @@ class PrintingCommand(ParsingCommand):
                 elif self.format == "text":
                     self.stdout.write(result.as_text(action))
         except BrokenPipeError:
-            if written[-1].status != "would be done":
+            if not is_plan:
                 deque(results, maxlen=0)  # Finish the changes even though the output is closed.
             raise
         finally:
@@ -138,7 +140,7 @@ class PrintingCommand(ParsingCommand):
                 entries = [result.as_json() for result in written]
                 self.stdout.write(dump({name: entries, "done": done, "skipped": skipped}))
             elif self.format == "text":
-                status = "would be done" if statuses["would be done"] else "done"
+                status = "would be done" if is_plan else "done"
                 self.stdout.write(f"{done} {status}, {skipped} skipped")
         return written
 

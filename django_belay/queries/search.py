@@ -6,6 +6,7 @@ text in a job's names, input or last error. No index can serve either.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import or_
@@ -66,9 +67,15 @@ def _match_error(errors: Any, term: Term) -> Q:
     return _contains(Concat(*parts[:-1], output_field=TextField()), term)
 
 
+def _iter_spellings(text: str) -> Iterator[str]:
+    """Yield a text as it is, with the escapes that it has in JSON and in most errors, and as either storage spaces JSON."""
+    yield from (text, json_text(text)[1:-1])
+    for space in "", " ":
+        yield re.sub(r'(":|,(?= ?")) ?', rf"\1{space}", text)
+
+
 def _contains(expression: Any, term: Term) -> Q:
-    """Match the term's text as it is, and with the escapes that it has in JSON and in most error messages."""
-    spellings = dict.fromkeys(one for text in term.texts for one in (text, json_text(text)[1:-1]))
+    spellings = dict.fromkeys(one for text in term.texts for one in _iter_spellings(text))
     before = after = ""
     if term.name:  # customer=Ada is not part of customer=Adam.
         after = "[^0-9A-Za-z]"

@@ -144,6 +144,8 @@ def is_unfinished_cleanup(kind: str, state: str, errors: JSON) -> bool:
     match state, errors:
         case "cancelled", [*_, {"reason": reason}] if reason in (RETRIED_REASON, REPLACED_REASON):
             return False
+        case "cancelled", [*_, {"error": "$erased"}]:  # Its reason is gone, and it can't be retried.
+            return False
     return kind.startswith(CLEANUP) and state in ("failed", "cancelled")
 
 

@@ -52,6 +52,7 @@ def finish_action(client: Client, action: str, page: Any) -> tuple[list[str], in
     while page.status_code == 200:
         page = act(client, action, run=signed_state(page))
         requests += 1
+        assert requests < 2_000, page_text(page)
     assert page.status_code == 302
     return [str(message) for message in get_messages(page.wsgi_request)], requests
 

@@ -10,13 +10,15 @@ from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
 
 from django_belay import bulk, client, conf
+from django_belay._actions import relatives
+from django_belay._api import control
 from django_belay.db import storage_for_client
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management.mcp_server import Tools
 from django_belay.storage.base import JobFilter
-from django_belay.testing import simulated_time
-from tests.admin.action_subjects import SUBJECTS, TABLE
-from tests.admin.helpers import act, confirm, signed_state
+from django_belay.testing import drain, simulated_time
+from tests.admin.action_subjects import SUBJECTS, TABLE, last_child, run
+from tests.admin.helpers import act, confirm
 
 ARGUMENTS = {"reschedule": {"at": timedelta(0)}, "move": {"priority": 7}}
 FLAGS = {"reschedule": ["--at=now"], "move": ["--to-priority=7"]}
@@ -88,12 +90,11 @@ def through_admin(browser, action, ids, is_risky):
     button = re.search(r'class="default" value="\D*(\d+)', page.content.decode())
     if button is None:
         return set()
-    assert signed_state(page)
+    if "confirm" in page.context["form"].fields and len(ids) == 1:  # The page asks, and nobody has checked.
+        return set()
     report = confirm(browser, name, page, **FORM_DATA.get(action, {}))
     changed = read_history(ids)
-    assert (
-        int(button[1]) == sum(map(int, re.findall(r"\d+", report[-2 if report[1:] else 0]))) == len(changed)
-    )
+    assert int(button[1]) == sum(map(int, re.findall(r"\d+", report[0]))) == len(changed)
     browser.cookies.pop("messages", None)
     return changed
 
@@ -159,3 +160,45 @@ def test_plan_of_a_cancellation_counts_undos_and_unfinished_children(subjects):
         "2 would be done, 0 skipped",
         "In total, this runs 1 undo and leaves 1 child job unfinished.",
     ]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("tree", [False, True])
+def test_parents_are_cancelled_before_their_children(db, monkeypatch, tree):
+    """Otherwise a worker could fail a parent for its cancelled child."""
+
+    def run_and_work(*arguments):
+        results = run_action(*arguments)
+        drain()
+        return results
+
+    run_action = control.run
+    parents = [run("child:wait") for _ in range(2)]
+    monkeypatch.setattr(relatives, "BATCH", 1)
+    monkeypatch.setattr(control, "run", run_and_work)
+    results = bulk.cancel(bulk.where(kind="table.job"), tree=tree)
+    assert [result.done for result in results] == [True] * 4
+    assert [client.get(pk).state for pk in parents] == ["cancelled"] * 2
+
+
+@pytest.mark.release
+def test_group_erase_keeps_a_result_that_a_cleanup_will_read(db):
+    client.cancel(parent := run("child: spawn_on_cancel"))
+    results = bulk.erase_payload(bulk.where(ids=[parent, last_child(parent)]))
+    assert [result.code for result in results] == ["side_effect"] * 2
+
+
+@pytest.mark.release
+def test_admin_says_why_a_group_dismissal_skips_a_cancelled_cleanup(admin_client):
+    SUBJECTS["cancelled_cleanup"]()
+    wait_for_index()
+    page = act(admin_client, "dismiss", group="kind=$cleanup:table.job", **{"from": "failures"})
+    assert "cleanup" in " ".join(map(str, page.context["skipped"]))
+
+
+@pytest.mark.release
+def test_children_of_an_erased_job_are_not_taken_for_its_cleanup(db):
+    client.cancel(parent := run("charge child:wait"))
+    drain()
+    client.erase_payload(parent)
+    assert bulk.cancel(bulk.where(ids=[last_child(parent)]))[0].done

@@ -332,6 +332,7 @@ def test_retry_with_children_changes_nothing_below_a_child_that_was_undone():
     [middle] = store().insert_jobs([row], now=conf.clock().now())
     drain()
     grandchild = stop("retry", parent_id=middle.job_id)
+    store().put_step(middle.job_id, NewStep("$spawn:one", f"[{grandchild}]".encode()), now=conf.clock().now())
     assert "are due or have started" in belay_jobs("retry", root, "--children")
     assert states(root, middle.job_id, grandchild) == ["failed"] * 3
 

@@ -148,3 +148,27 @@ def test_sensitive_variables_are_masked(function, amount):
     handle = job(kind="shop.pay")(lambda: function("4242", 5)).enqueue()
     drain()
     assert f"card=***, amount={amount}" in show(handle.id)
+
+
+@step(max_attempts=1)
+def refund(result: None, card: str):
+    raise ValueError
+
+
+@step(undo=refund)
+def charge(card: str) -> None: ...
+
+
+def test_undo_masks_the_sensitive_arguments_of_its_job():
+    @job(kind="shop.order", max_attempts=1)
+    @sensitive_variables("card")
+    def order(ctx, card: str):
+        charge(card)
+        ctx.wait_signal("paid")
+
+    handle = order.enqueue("4242")
+    drain()
+    handle.cancel()
+    drain()
+    [cleanup] = client.list_jobs(kind="$cleanup:shop.order")
+    assert "Arguments: result=None, card=***" in show(cleanup.id)

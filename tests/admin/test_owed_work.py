@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from django.urls import reverse
 
-from django_belay import Budget, Cost, client, conf, step
+from django_belay import Budget, Cost, bulk, client, conf, step
 from django_belay._api.formatting import DisplayCount
 from django_belay.admin.tabs import get_tab_count
 from django_belay.contract.actions import Retry
@@ -115,10 +115,13 @@ def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client,
     assert (list_failing(), client.list_jobs(), done) == ([], [], work)
 
 
-def test_cleanup_that_cancels_itself_is_not_owed(clock):
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_cleanup_that_cancels_itself_is_not_owed(clock, is_erased):
     handle, cleanup = enqueue_cleanup()
     handle.retry()
     drain()
+    if is_erased:
+        assert bulk.erase_payload(bulk.where(ids=[cleanup.id]))[0].done
     assert (cleanup.refresh().state, list_failing()) == ("cancelled", [])
     prune(clock)
     assert [one.id for one in client.list_jobs()] == [handle.id]

@@ -72,6 +72,8 @@ TABLE = {
     "ΑΘΉΝΑΣ": "müller",
     "UNGÜLTIG": "adam",
     "name=MÜLLER": "",
+    '"größe": "XL"': "xl",
+    '"größe":"XL"': "xl",
     'batch="a", n=1': "a1",
     'n=1, batch="a"': "a1",
     'batch="a",n=2': "a2",

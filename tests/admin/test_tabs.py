@@ -64,5 +64,5 @@ def test_page_renders_if_a_count_fails(admin_client: Client, monkeypatch: pytest
         raise OperationalError("database is locked")
 
     fail()
-    monkeypatch.setattr(JobQuerySet, "unresolved", raise_error)
+    monkeypatch.setattr(JobQuerySet, "count", raise_error)
     assert get_counts(admin_client) == {}

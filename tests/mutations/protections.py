@@ -954,7 +954,7 @@ PROTECTIONS: Final = (
     Protection(
         "bulk: an action runs when it is called",
         "bulk.py",
-        "return [item.result for item in items]",
+        "return sorted((item.result for item in items), key=lambda result: -result.job_id)",
         "return (item.result for item in items)",
         "tests/integration/api/test_action_table.py::test_bulk_has_a_function_that_acts_even_if_its_result_is_unused",
     ),

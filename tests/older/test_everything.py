@@ -215,7 +215,7 @@ def test_every_page_opens(admin_client, sample):
             assert request(admin_client.get, path).status_code == 403, path
         for name, action in ACTIONS.items():
             ids = (
-                [sample["failed" if action.resumes else "story"]]
+                [sample["failed" if name.startswith(("re", "accept")) else "story"]]
                 if action.is_single
                 else list(sample.values())
             )

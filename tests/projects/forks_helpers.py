@@ -3,7 +3,7 @@
 TELEMETRY = """
     import sentry_sdk
     from opentelemetry import trace
-    from opentelemetry.sdk._logs import LoggerProvider, export as logs
+    from opentelemetry.sdk.logs import LoggerProvider, export as logs
     from opentelemetry.sdk.metrics import MeterProvider, export as metrics
     from opentelemetry.sdk.trace import TracerProvider, export as spans
     from sentry_sdk.integrations.atexit import AtexitIntegration
@@ -23,7 +23,8 @@ TELEMETRY = """
     tracers, loggers = TracerProvider(), LoggerProvider()
     tracers.add_span_processor(spans.BatchSpanProcessor(spans.ConsoleSpanExporter(out=out), None, NEVER))
     trace.set_tracer_provider(tracers)
-    loggers.add_log_record_processor(logs.BatchLogRecordProcessor(logs.ConsoleLogRecordExporter(out), NEVER))
+    exporter = logs.ConsoleLogRecordExporter(out=out)
+    loggers.add_log_record_processor(logs.BatchLogRecordProcessor(exporter, schedule_delay_millis=NEVER))
     meters = MeterProvider([metrics.PeriodicExportingMetricReader(metrics.ConsoleMetricExporter(out), NEVER)])
 
     def work(name):

@@ -195,13 +195,17 @@ def is_dynamic(module: ast.Module, node: ast.AST) -> bool:
 
 
 def test_dynamic_sql_uses_trusted_strings() -> None:
-    # In the engine and in drain(), execute() runs a job, not SQL.
+    # In the engine and in drain(), execute() runs a job, and in these functions an action.
+    actions = {
+        "admin/actions/definitions.py:execute", "admin/actions/progress.py:_process_batch", "bulk.py:_apply",
+        "management/commands/belay_jobs.py:_change_one", "management/mcp_server.py:_act",
+    }  # fmt: skip
     locations = {
         location
         for location in find_locations(is_dynamic)
         if not location.startswith(("engine/", "testing/_drain.py:"))
     }
-    assert locations == set(SQL)
+    assert locations - actions == set(SQL)
 
 
 @pytest.mark.parametrize(

@@ -381,7 +381,8 @@ class DurableRun:
             note_step(error, sequence.parents)
             if isinstance(error, Exception):
                 self.release_later(error)
-            log_failure(self.run, sequence.path, error, invocation, self.services.hooks.is_sensitive)
+            is_sensitive = partial(self.services.hooks.is_sensitive, self.run.job.kind)
+            log_failure(self.run, sequence.path, error, invocation, is_sensitive)
             self.steps.untrack_name(without_try(sequence.path))
             raise
         finally:

@@ -100,7 +100,7 @@ class Command(output.PrintingCommand):
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = arguments.get_names("NAME", options["names"], _exists)
         changes = (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names)
-        results = self.write_results("schedules", changes, options["action"])
+        results = self.write_results("schedules", changes, options["action"], is_plan=options["dry_run"])
         failed = [result for result in results if result.has_failed]
         if failed:
             raise CommandError(

@@ -17,7 +17,7 @@ from django_belay._actions import Item, Request, execute, find_dependents, plan
 from django_belay._api import divergences
 from django_belay._api.due_times import resolve_timestamp
 from django_belay._api.extension_jobs import format_attempts
-from django_belay._api.fork import prepare_fork
+from django_belay._api.fork import describe_final_work, prepare_fork
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
@@ -108,6 +108,11 @@ class Command(PrintingCommand):
             action="store_true",
             help="Cancel the original without its finally blocks, and start once the work to repeat is undone.",
         )
+        fork_parser.add_argument(
+            "--confirm",
+            action="store_true",
+            help="Fork even if that repeats final work, whose undo was withdrawn.",
+        )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_dry_run(fork_parser)
         output.add_format(fork_parser, jsonl=False)
@@ -189,6 +194,8 @@ class Command(PrintingCommand):
             warnings = [*filter(None, [final]), *list_fork_warnings(facts, Style())]
         if not (facts.job.is_finished or options["replace"]):
             warnings.append("Without --replace, both jobs do the remaining work.")
+        if not options["confirm"] and describe_final_work(job_id, (step.name for step in kept)):
+            warnings.append("Without --confirm, the fork is refused.")
         notice = " ".join([f"The fork repeats this work: {'; '.join(repeats) or 'none'}.", *warnings])
         if options["dry_run"]:
             data = {"forked_from": options["id"], "repeats": repeats, "warnings": warnings}
@@ -196,7 +203,7 @@ class Command(PrintingCommand):
             return
         if repeats or warnings:
             arguments.warn(self.stderr, notice)
-        fork = client.fork(job_id, point, budget=budget, **flags)
+        fork = client.fork(job_id, point, budget=budget, confirm=options["confirm"], **flags)
         text = f"Forked job {options['id']} as job {fork.id}."
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 
@@ -245,7 +252,9 @@ class Command(PrintingCommand):
             (_Result(item, options["dry_run"]) for item in items),
             (_Result(_skip_over_limit(job_id), False) for job_id in (given[limit:] if limit else ())),
         )
-        written = [result.item for result in self.write_results("jobs", results, name)]
+        written = [
+            result.item for result in self.write_results("jobs", results, name, is_plan=options["dry_run"])
+        ]
         effects = _describe_effects(sum(one.undos for one in written), sum(one.children for one in written))
         if effects and self.format == "text":
             self.stdout.write(f"In total, this {effects}.")

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.actions import Cancel, Dismiss, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
 from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
@@ -66,6 +66,8 @@ def test_job_is_kept_as_long_as_its_compensating_job(store, clock, outcome):
     mark(store, clock, abort.job_id, abort.abort_step)
     assert prune() == 0
     store.control(Cancel(reason="enough"), [inserted.job_id], now=clock.now())
+    assert prune() == 0
+    store.control(Dismiss(), [inserted.job_id], now=clock.now())
     assert prune() + prune() == 2
 
 

@@ -251,9 +251,10 @@ def test_admin_accepts_only_the_divergence_that_it_showed(admin_client):
     text, data = confirm(admin_client, handle)
     assert "used the step name" in text
     assert f'name="seen" value="{data["seen"]}"' in text
+    _, other_tab = confirm(admin_client, handle)
     admin_client.post(ACTION, data)
     run_until_frozen(handle)
-    assert "diverged in another way" in admin_client.post(ACTION, data, follow=True).text
+    assert "diverged in another way" in admin_client.post(ACTION, other_tab, follow=True).text
     assert handle.refresh().state == "paused"
     admin_client.post(ACTION, confirm(admin_client, handle)[1])
     assert finish(handle) == "succeeded"

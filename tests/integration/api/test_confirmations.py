@@ -3,11 +3,13 @@
 from datetime import timedelta
 
 import pytest
+from django.core.management import CommandError
 
 from django_belay import Workflow, client, job, step
 from django_belay.exceptions import InvalidInput
 from django_belay.testing import drain
 from tests.integration.api import programs
+from tests.integration.api.accidents import belay_jobs
 from tests.integration.api.programs import do, done
 from tests.integration.commands.advice_helpers import start
 from tests.integration.commands.old_keys_helpers import LATE, charge, payment
@@ -127,3 +129,12 @@ def test_fork_repeats_final_work_only_with_confirm(work):
     client.fork(handle.id, "do#1", confirm=True)
     drain()
     assert done.count("charge") == 2
+
+
+def test_command_forks_final_work_only_with_confirm():
+    handle = start(lambda ctx: [do("quote"), pay(ctx)])
+    fork = ("fork", handle.id, "--from-step", "do#1")
+    assert "Without --confirm, the fork is refused." in belay_jobs(*fork, "--dry-run")
+    with pytest.raises(CommandError, match=r"would repeat final work.*--confirm"):
+        belay_jobs(*fork)
+    assert "Forked job" in belay_jobs(*fork, "--confirm")

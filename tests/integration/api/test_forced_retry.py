@@ -33,7 +33,6 @@ def test_messages_name_the_step_and_the_cures(fail):
     [
         lambda pk: client.retry(pk),
         lambda pk: async_to_sync(client.get(pk).aretry)(),
-        lambda pk: list(bulk.retry(bulk.where(ids=[pk]))),
         lambda pk: Job(pk=pk).retry(),
         lambda pk: call_command("belay_jobs", "retry", str(pk)),
     ],

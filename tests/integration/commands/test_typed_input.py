@@ -298,8 +298,7 @@ def test_retry_that_the_workflow_cancels_again_is_reported_as_skipped() -> None:
 
 
 def test_retry_of_a_ready_job_names_the_command_that_runs_it_sooner() -> None:
-    handle = jobs.echo.enqueue(1)
-    run(Retried(ready_at=datetime.now(UTC) + timedelta(hours=1), error={"error": "x"}))
+    handle = jobs.echo.using(run_after=3600).enqueue(1)
     hint = command(f"belay_jobs retry {handle.id}")[1].partition("use: ")[2]
     command(hint.replace("ID", str(handle.id)))
     assert handle.refresh().job.ready_at <= datetime.now(UTC)
