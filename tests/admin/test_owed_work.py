@@ -134,6 +134,10 @@ def test_fork_waits_for_a_cancelled_cleanup(clock, action):
     [cleanup] = cleanup_jobs()
     client.cancel(cleanup.id)
     drain()
+    if action == "dismiss":
+        client.erase_payload(cleanup.id)
+        clock.advance(60)
+        drain()
     assert (fork.refresh().state, done) == ("awaiting", ["held"])
     getattr(client, action)(cleanup.id)
     drain()

@@ -465,8 +465,8 @@ def test_interrupting_one_job_of_a_chunk_repeats_no_work(project):
 
 
 @both_storages
-@pytest.mark.parametrize("cause", ["timeout", "shutdown"])
-def test_interruption_withdraws_only_the_successes_that_it_rolls_back(project, cause):
+@pytest.mark.parametrize("cause", ["timeout", "shutdown", "exception", "loop"])
+def test_failure_withdraws_only_the_successes_that_it_rolls_back(project, cause):
     jobs = """
         from django_belay import Chunk
 
@@ -478,9 +478,13 @@ def test_interruption_withdraws_only_the_successes_that_it_rolls_back(project, c
                     ctx.succeed(index)
                     if index == 1:
                         note("paused")
-                        wait_for("never")
+                        STOP
     """
-    project.create(jobs.replace("TIMEOUT", "3" if cause == "timeout" else "600"), SHUTDOWN_GRACE=2, **FAST)
+    # On Python 3.14, an interrupt in this loop skips the end of the block.
+    loop = "for n in range(10**12):\n" + " " * 28 + "if n < 0: break"
+    stop = {"exception": "raise OSError", "loop": loop}.get(cause, 'wait_for("never")')
+    jobs = jobs.replace("STOP", stop).replace("TIMEOUT", "600" if cause == "shutdown" else "3")
+    project.create(jobs, SHUTDOWN_GRACE=2, **FAST)
     project.sql("CREATE TABLE loaded (number integer)")
     project.python("load.enqueue(number=0); load.enqueue(number=1)")
     if cause == "shutdown":

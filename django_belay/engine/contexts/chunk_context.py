@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn, TypeAlias
 
 from django_belay.contract.job import JSON
@@ -73,13 +74,12 @@ class ChunkContext:
     def succeed(self, index: int, result: JSON = None) -> None:
         """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``.
 
-        Inside ``atomic()``, the mark is withdrawn if the block is rolled back and the call is interrupted, as by
-        a timeout or a shutdown.
+        Inside ``atomic()``, the mark is withdrawn if the function fails before the block commits.
         """
         with self._run.uninterrupted():
             self._set_outcome(index, Result(result))
             if watch := self._services.hooks.find_block():
-                self._rollbacks[index] = watch(lambda: None)
+                self._rollbacks[index] = watch(partial(self._forget_rollback, index))
 
     def fail_item(self, index: int, error: BaseException | str) -> None:
         """Fail the attempt of the job at ``index``.
@@ -102,6 +102,9 @@ class ChunkContext:
         if type(index) is not int or not 0 <= index < len(self.jobs):
             raise IndexError(f"index must be an integer from 0 to {len(self.jobs) - 1}, got {index!r:.40}.")
         self._outcomes[index] = outcome
+        self._forget_rollback(index)
+
+    def _forget_rollback(self, index: int) -> None:
         self._rollbacks.pop(index, None)
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
@@ -139,10 +142,10 @@ class ChunkContext:
     def endings_after(self, error: BaseException) -> list[ItemOutcome]:
         """Return each job's outcome, given the exception that the function raised. Internal."""
         outcomes = dict(self._outcomes)
-        if self._run.is_interrupted:
-            for index, is_rolled_back in list(self._rollbacks.items()):
-                if is_rolled_back():
-                    outcomes[index] = error
+        for index, is_rolled_back in list(self._rollbacks.items()):
+            # An interrupt may have skipped the end of the block, which is then rolled back later.
+            if self._run.is_interrupted or is_rolled_back():
+                outcomes[index] = error
         return [outcomes.get(index, error) for index in range(len(self.jobs))]
 
     def _parse_return_value(self, returned: object) -> list[ItemOutcome]:
