@@ -57,7 +57,7 @@ def through_python(browser, action, ids, is_risky):
     name, arguments = {"erase": "erase_payload"}.get(action, action), ARGUMENTS.get(action, {})
     preview, _ = belay_jobs(action, *ids, "--dry-run")
     if len(ids) == 1:
-        results = [getattr(client.get(ids[0]), name)(**arguments)]
+        results = [getattr(client, name)(ids[0], **arguments)]
     else:
         results = getattr(bulk, name)(bulk.where(ids=ids), **arguments)
     assert {result.job_id: result.reason for result in results} == preview

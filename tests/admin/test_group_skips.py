@@ -304,7 +304,8 @@ def retry_cancelled(browser, way, ids):
     if way == "bulk":
         return describe(bulk.retry(bulk.where(states=["cancelled"])))
     if way == "admin":
-        return " ".join(confirm(browser, "retry", act(browser, "retry", query="state=cancelled")))
+        page = act(browser, "retry", query="state=cancelled")
+        return " ".join(confirm(browser, "retry", page)) if page.context["can_start"] else page_text(page)
     return belay_jobs(
         "retry", "--state", "cancelled", *(["--kind", kinds] if way == "several filters" else [])
     )

@@ -135,6 +135,13 @@ def step_in_finally():
         undo()
 
 
+def named_step_in_finally(ctx):
+    try:
+        spin()
+    finally:
+        ctx.step("undo", linger, "undone")
+
+
 def steps_only():
     try:
         work()
@@ -168,7 +175,7 @@ async def async_tasks():
 @pytest.mark.parametrize(
     "function",
     [
-        *(plain_finally, catches, raises_another_error, step_in_finally, steps_only),
+        *(plain_finally, catches, raises_another_error, step_in_finally, named_step_in_finally, steps_only),
         *(async_plain_finally, async_steps, async_tasks),
     ],
 )

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from django_belay import step
@@ -150,7 +151,7 @@ def paid(shape):
         await shape(ctx)
         await ado("end")
 
-    return async_function if asyncio.iscoroutinefunction(shape) else function
+    return async_function if inspect.iscoroutinefunction(shape) else function
 
 
 @contextlib.contextmanager

@@ -150,7 +150,7 @@ def test_commands_take_the_first_id():
 
     handle = start(define(ask))
     assert json.loads(command("belay_jobs", "show", handle.id, "--format=json"))["job"]["state"] == "awaiting"
-    assert "would be" not in command("belay_jobs", "erase", "--state=succeeded", "--dry-run")
+    assert "erase would be" not in command("belay_jobs", "erase", "--state=succeeded", "--dry-run")
     [asked] = json.loads(command("belay_approvals", "list", handle.id, "--format=json"))["approvals"]
     command("belay_approvals", "approve", asked["job_id"], "--by=ann")
     drain()

@@ -93,7 +93,7 @@ def note_in_thread(text: str) -> None:
 async def translate(language):
     await note(language)
     await sync_to_async(note_in_thread)(f"{language} saved")
-    await current_async_context().wait_signal("go")
+    await current_async_context().wait_signal("go", newer=False)
     return await note(f"{language} sent")
 
 

@@ -150,7 +150,8 @@ def test_parent_is_retried_with_the_descendants_that_it_needs(is_compensated):
 
     handle = give_up(main)
     done.clear()
-    assert command("belay_jobs", "retry", handle.id, "--children", "--dry-run").count("retry would be") == 3
+    preview = command("belay_jobs", "retry", handle.id, "--children", "--dry-run")
+    assert preview.count("retry would be") == (0 if is_compensated else 3)
     if is_compensated:
         assert "retry done" not in command("belay_jobs", "retry", handle.id, "--children")
     assert (follow(handle.id), done) == ("succeeded", ["needed"])

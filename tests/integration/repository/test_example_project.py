@@ -152,7 +152,8 @@ def test_interrupted_demo_leaves_nothing_running(example: dict[str, str]) -> Non
     read_until(process, "1. Index")
     demo = psutil.Process(process.pid)
     # Wait until every supervisor has a worker process and the journal owner has its writer process.
-    eventually(lambda: all(child.children() for child in demo.children()))
+    # The demo's other child is the resource tracker of tqdm's lock.
+    eventually(lambda: all(one.children() for one in demo.children() if "django" in one.cmdline()))
     started = demo.children(recursive=True)
     assert len(started) >= 4
     process.send_signal(number)

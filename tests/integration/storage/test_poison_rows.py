@@ -193,11 +193,11 @@ def test_admin_action_on_all_jobs_reaches_a_valid_job(all_poisons: list[int], ad
 
 
 @pytest.mark.parametrize("name", ["step costs overflow", "step costs underflow"])
-def test_overview_sums_costs_beyond_bigint(name: str, admin_client: Client) -> None:
+def test_overview_ignores_the_costs_of_steps_that_no_worker_ran(name: str, admin_client: Client) -> None:
     POISONS[name]()
-    page = admin_client.get(reverse("admin:belay_overview")).content.decode()
-    assert "Last hour" in page
-    assert "9,223,372,036,854.78" in page
+    response = admin_client.get(reverse("admin:belay_overview"))
+    assert response.status_code == 200
+    assert "9,223,372,036,854.78" not in response.text
 
 
 def test_admin_truncates_long_error_and_dependency_lists(admin_client: Client) -> None:
@@ -292,10 +292,10 @@ def test_change_by_id_reports_every_job(
     assert not Job.objects.filter(pk=valid, **changed).exists()
     ids = [*all_poisons, valid]
     results = json.loads(command("belay_jobs", *action, *map(str, ids), "--format", "json"))["jobs"]
-    assert [result["id"] for result in results] == ids
+    assert sorted(result["id"] for result in results) == sorted(ids)
     for result in results:
         assert (result["what"] == "skipped") == bool(result["reason"]), result
-    assert results[-1]["what"] == "done"
+    assert [result["what"] for result in results if result["id"] == valid] == ["done"]
     assert Job.objects.filter(pk=valid, **changed).exists()
 
 

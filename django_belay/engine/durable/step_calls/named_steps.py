@@ -182,6 +182,7 @@ class NamedCall:
         """Name the try, and examine its arguments."""
         job_run, calls, name, outer = self._job_run, self._calls, self._name, self._calls.sequence
         if not self._steps.has_history:
+            calls.cleanup.begin_call()  # Otherwise engine() raises an interrupt that the caller is handling.
             with job_run.run.engine():
                 _ = self._steps.history
         self._number, self._caller = self._count_try(), find_sequence(outer)
