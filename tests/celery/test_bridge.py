@@ -6,6 +6,7 @@ import subprocess
 import sys
 from datetime import datetime, timedelta
 
+import django
 import pytest
 
 from tests.celery.bridge_helpers import QUICK_RECLAIM, call, create, kill, skip_backoff, summary
@@ -605,6 +606,7 @@ def test_django_celery_results_keeps_working(project):
     assert call(project, code).split() == ["10", "FAILURE", "SUCCESS", "SUCCESS", "SUCCESS"]
 
 
+@pytest.mark.skipif(django.VERSION >= (6, 0), reason="django-celery-email 3.0 needs Django 5.2.")
 def test_django_celery_email_runs_unchanged(project):
     """The app retries each message of a batch separately, with ``retry(throw=False)``."""
     settings = """

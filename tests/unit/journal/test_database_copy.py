@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import shutil
@@ -303,13 +302,10 @@ def test_attached_databases_are_listed(use_databases):
     ]
 
 
-# Django leaves the connection open if its init_command fails.
-@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_backup_succeeds_if_the_project_cannot_connect(use_databases):
     use_databases(default={**SQLITE, "OPTIONS": {"init_command": "ATTACH 'missing/file' AS a"}})
     code, report = run_json(*BACKUP)
     assert (code, "missing/file" in report["attached_databases_not_listed"]) == (0, True)
-    gc.collect()
 
 
 @pytest.fixture
