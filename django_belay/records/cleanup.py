@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob, Step
+from django_belay.records import reserved
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.step_history import read_value
@@ -144,7 +145,10 @@ def is_unfinished_cleanup(kind: str, state: str, errors: JSON) -> bool:
     match state, errors:
         case "cancelled", [*_, {"reason": reason}] if reason in (RETRIED_REASON, REPLACED_REASON):
             return False
-        case "cancelled", [*_, {"error": "$erased"}]:  # Its reason is gone, and it can't be retried.
+        case "cancelled", [
+            *_,
+            {"error": reserved.ERASED_MARKER},
+        ]:  # Its reason is gone, and it can't be retried.
             return False
     return kind.startswith(CLEANUP) and state in ("failed", "cancelled")
 
