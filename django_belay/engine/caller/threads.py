@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -145,6 +145,11 @@ class Starter(NamedTuple):
 
 starters: WeakKeyDictionary[threading.Thread, Starter] = WeakKeyDictionary()
 _is_in_call: ContextVar[bool] = ContextVar("belay_is_in_thread_call", default=False)
+
+
+def start_own_thread(thread: threading.Thread) -> None:
+    """Start a thread of the engine from a job's code, without making that job its starter."""
+    Context().run(thread.start)
 
 
 def find_starter() -> Starter | None:

@@ -12,6 +12,7 @@ from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from threading import Lock, Thread
 from time import monotonic
+from types import MethodType
 from typing import Any
 
 from asgiref.sync import SyncToAsync
@@ -76,14 +77,15 @@ def track_pools() -> None:
             is_daemon = starter.is_daemon or cpython.is_declared_daemon(self)
             starters[self] = starter._replace(is_daemon=is_daemon)
             if not is_daemon:
-                vars(self)["run"] = partial(_run, self, self.run)
+                # It must be a method, because Sentry's wrapper passes the thread to the underlying function.
+                vars(self)["run"] = MethodType(partial(_run, self.run), self)
         thread_start(self)
 
     cpython.patch_executor_submit(submit)
     cpython.patch_thread(init=init, start=start)
 
 
-def _run(thread: Thread, run: Callable[[], None]) -> None:
+def _run(run: Callable[[], None], thread: Thread) -> None:
     """Run a job's thread, which ends without a traceback if the job is stopped."""
     del vars(thread)["run"]
     with suppress(Interrupt):

@@ -7,6 +7,7 @@ identifies them after their parent has exited. A program in a session of its own
 
 from __future__ import annotations
 
+import ctypes
 import os
 import secrets
 import signal
@@ -31,6 +32,7 @@ MARKER_VARIABLE = "BELAY_STARTED_BY"
 #: The time between SIGTERM and SIGKILL.
 TERMINATE_S = 0.5
 _PRUNE_EVERY = 256
+_MFD_CLOEXEC = 1
 _ENV_POSITION = 10  # Among the arguments of Popen().
 
 
@@ -46,8 +48,8 @@ def adopt_marker(marker: str) -> None:
     carry the marker as the name of an open file.
     """
     os.environ[MARKER_VARIABLE] = marker
-    with suppress(AttributeError, OSError):
-        os.memfd_create(marker)
+    with suppress(AttributeError):  # Builds for older C libraries, such as conda's, lack os.memfd_create().
+        ctypes.CDLL(None).memfd_create(marker.encode(), _MFD_CLOEXEC)
 
 
 def kill_programs(marker: str) -> None:

@@ -20,6 +20,7 @@ from django_belay._api.run_signals import project_hooks
 from django_belay._compat.contexts import keep_thread_connections
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
+from django_belay.engine.caller.threads import start_own_thread
 from django_belay.engine.endings.leftovers import detach_left_loop
 from django_belay.engine.hooks import Hooks
 from django_belay.engine.metrics.rollups import StoringRecorder
@@ -100,7 +101,7 @@ class OwnSyncThread(ThreadSensitiveContext):
         if not self._has_thread:
             self._has_thread = True
             try:
-                threading.Thread(target=self._serve, name="belay-sync", daemon=True).start()
+                start_own_thread(threading.Thread(target=self._serve, name="belay-sync", daemon=True))
             except RuntimeError:
                 self._has_thread = False
                 future.cancel()

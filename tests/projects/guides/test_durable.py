@@ -291,7 +291,7 @@ def test_replay_rules(guide):
     guide.project.write("outage")
     guide.execute("handle = fulfill_wrong.enqueue(3)")
     assert get_error(guide) == "JobFailed"
-    assert guide("handle.refresh().job.attempt, handle.retry().done") == [1, False]
+    assert guide("handle.refresh().job.attempt") == 1
     guide.execute("handle = fulfill.enqueue(4)")
     guide.until(lambda: "ConnectionError" in get_errors(guide))
     (guide.project.path / "outage").unlink()

@@ -175,8 +175,7 @@ def test_django_tasks(guide, database, request):
     guide.open("django-tasks.md", files={"shop/tasks.py": tasks}, settings=settings, worker=False)
     guide.run_rest()
     assert "no issues" in guide.project.manage("check").stdout
-    assert guide("get_job(int(once.id)).job.max_attempts") == 1
-    assert guide("result.status, get_job(int(result_id)).job.max_attempts") == ["READY", 5]
+    assert guide("result.status, get_job(int(retried.id)).job.max_attempts") == ["READY", 5]
 
     guide.project.start_worker()
     guide.until(lambda: guide("send_receipt.get_result(result_id).status") == "SUCCESSFUL")

@@ -564,6 +564,7 @@ def test_upgrading(guide, project):
         operators = Group.objects.get(name="belay operators")
         operators.permissions.add(Permission.objects.get(codename="view_user"))
     """)
+    guide.run_next()  # The replacement for asyncio.wait_for().
     index = drop_an_index(project)
     assert index in guide.run_next()
     assert {"dismiss_job", "view_user"} <= set(guide("[p.codename for p in operators.permissions.all()]"))

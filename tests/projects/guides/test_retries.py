@@ -157,7 +157,7 @@ def test_only_give_up_on_undoes_work(guide):
     states = "[handle.refresh().state for handle in orders]"
     assert guide(states) == ["failed", "paused", "paused"]
     guide.project.write("repaired")
-    guide.project.manage("belay_jobs", "unfreeze", str(guide("orders[2].id")))
+    guide.project.manage("belay_jobs", "retry", str(guide("orders[2].id")))
     guide.execute("drain(with_scheduled=True)")
     assert guide(states) == ["failed", "paused", "succeeded"]
     assert sorted(guide.notes()) == ["delayed", "refund listed"]

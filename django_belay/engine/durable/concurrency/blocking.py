@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar
 
 from asgiref.sync import sync_to_async
 
+from django_belay.engine.caller.threads import start_own_thread
 from django_belay.engine.hooks import Hooks
 from django_belay.engine.telemetry import call_hook
 from django_belay.storage.base.job_transaction import find_job_transaction
@@ -134,7 +135,7 @@ class BlockingCalls:
                 name = f"belay-async-{len(self._threads) + 1}"
                 calls = iter(self._calls.get, None)
                 thread = threading.Thread(target=self._work, args=(calls,), name=name, daemon=True)
-                thread.start()
+                start_own_thread(thread)
                 self._threads.append(thread)
 
     def stop(self) -> None:
@@ -147,7 +148,7 @@ class BlockingCalls:
         with self._lock:
             self._busy += 1
         if find_job_transaction():
-            threading.Thread(target=self._work, args=([(future, function)],), daemon=True).start()
+            start_own_thread(threading.Thread(target=self._work, args=([(future, function)],), daemon=True))
             return future
         self._calls.put((future, function))
         with suppress(RuntimeError):  # The call stays queued until a thread is available.
