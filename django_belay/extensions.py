@@ -81,7 +81,7 @@ class Extension(ABC):
 
     @abstractmethod
     def find_inherited_tags(self, storage: Storage, job: Job, pending: Mapping[int, Tags]) -> Tags:
-        """Return the tags of the tasks whose results a stored task was given. ``pending`` overrides stored tags."""
+        """Return the tags that a stored task gets from other tasks. ``pending`` overrides stored tags."""
 
     @abstractmethod
     def on_tagged(self, storage: Storage, job: Job, tags: Tags) -> None:

@@ -33,7 +33,6 @@ from django_belay.records.compensations import has_work_to_undo
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import has_continued
 from django_belay.records.reserved import SEVERAL_TAGS
-from django_belay.records.retry_reasons import OTHER_TAGS_REASON
 from django_belay.records.tags import get_tags, has_part, has_tags
 from django_belay.records.tenancy import get_schema
 from django_belay.registry import registry
@@ -47,12 +46,12 @@ from .relatives import has_other_tags, read_descendants
 from .risks import find_cleanups
 from .selections import execute, plan
 from .tagging import find_untagged
-from .values import Item, Request
+from .values import Item, Request, Risk
 
 CANCEL_REASON: Final = "its data is being erased"
 #: The most untagged jobs that are counted.
 MAX_UNTAGGED: Final = 1_000
-_SEVERAL_TAGS: Final = "it was given results with other tags too. To lose those as well, erase it by its ID"
+_SEVERAL_TAGS: Final = "it also has data with other tags. To lose that too, erase it by its ID"
 
 
 class Remainder(NamedTuple):
@@ -131,7 +130,7 @@ class TagErasure:
             del jobs[pk]
         shared = {pk for pk, job in jobs.items() if has_other_tags(self._storage, job, self._tags)}
         for pk in shared:
-            self._note(pk, OTHER_TAGS_REASON)
+            self._note(pk, Risk("other_tags").reason)
         if self._cancel_all:
             request = Request(Cancel(reason=CANCEL_REASON), is_group=False, accepted={"undoes_ancestor"})
         else:
@@ -155,7 +154,7 @@ class TagErasure:
             parent = ancestry.rows.get(job.parent_id or 0)
             below = (one for one in descendants[job.id] if not is_terminal(one.state))
             if job.id in shared:
-                spared[job.id] = OTHER_TAGS_REASON
+                spared[job.id] = Risk("other_tags").reason
             elif job.parent_id and not (parent and self._is_selected(parent)):
                 spared[job.id] = f"its parent, job {job.parent_id}, is outside the selection"
             elif other := next((one for one in below if not self._is_selected(one)), None):
@@ -201,9 +200,6 @@ class TagErasure:
             if not is_terminal(job.state) and job.id not in self._cancelled:
                 waiters |= dict.fromkeys(self._awaited.get(job.id, ()), job.id)
             if is_terminal(job.state) and job.input != ERASED:
-                if has_other_tags(self._storage, job, self._tags):
-                    self._note(job.id, OTHER_TAGS_REASON)
-                    continue
                 ids.append(job.id)
                 keys[job.id] = job.unique_key
             if job.state == "failed" and not is_dismissed(job.errors):
@@ -227,7 +223,7 @@ class TagErasure:
         for pk, waiter_id in needed.items():
             self._note(pk, f"job {waiter_id} is unfinished, and will read its outcome")
         ids = [pk for pk in (*ids, *sorted(again)) if pk not in quoted and pk not in needed]
-        for item in self._run(Request(Erase(), is_group=True), ids):
+        for item in self._run(Request(Erase(), is_group=True, tags=self._tags), ids):
             if item.done and item.job_id not in again:
                 self._erased.add(item.job_id)
                 yield item
@@ -256,7 +252,8 @@ class TagErasure:
                     self._note(job.id, "it was enqueued or has changed during the erasure")
         for name in self._tags:
             for job in iter_jobs(self._storage, JobFilter(tag_digests={name: [SEVERAL_TAGS]})):
-                if job.input != ERASED and has_part(get_tags(job.meta), self._tags):
+                is_erased = job.input == ERASED or job.id in self._erased
+                if not is_erased and has_part(get_tags(job.meta), self._tags):
                     self._note(job.id, _SEVERAL_TAGS)
         if not (self._is_plan or self._remainders):
             erase_tagged_traces(self._tags)
@@ -288,7 +285,9 @@ class TagErasure:
                 yield last
         for extension in registry.extensions if any(keys) else ():
             for job, awaited in extension.iter_waiters(self._storage):
-                if job.id not in seen and not keys.isdisjoint(awaited):
+                if job.id in seen:
+                    self._awaited[job.id] = awaited
+                elif not keys.isdisjoint(awaited):
                     self._awaited[job.id] = awaited
                     yield job
 

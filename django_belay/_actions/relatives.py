@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from django_belay.contract.job import Job
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.reserved import SPAWN
-from django_belay.records.tags import TagDigests, get_tags, has_tags
+from django_belay.records.tags import TagDigests, get_tags
 from django_belay.storage.base.continuations import list_link_ids, read_last_links
 from django_belay.storage.base.reads import BATCH, read_jobs, read_outlines
 from django_belay.storage.base.retries import iter_aborted_children
@@ -76,11 +76,12 @@ def list_aborted_generations(storage: Storage, job_id: int) -> list[list[int]]:
 
 
 def has_other_tags(storage: Storage, last: Job, tags: TagDigests) -> bool:
-    """Return whether a continued job's last link lacks the tags, or any link has another value for one of them."""
+    """Return whether the links of a continued job disagree on a tag. A search's digests all stand for one value."""
     if get_first_id(last) == last.id:
         return False
-    return not has_tags(get_tags(last.meta), tags) or any(
-        get_tags(link.meta).get(name) not in (None, *digests)
-        for link in read_jobs(storage, storage.list_links(last.id))
-        for name, digests in tags.items()
-    )
+    links = [get_tags(link.meta) for link in read_jobs(storage, storage.list_links(last.id))]
+    for name, digests in tags.items():
+        found = {get_tags(last.meta).get(name), *filter(None, (link.get(name) for link in links))}
+        if len(found) > 1 and not found.issubset(digests):
+            return True
+    return False

@@ -16,12 +16,13 @@ from django_belay.records.erasure import ERASED
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import FOLLOWED
 from django_belay.records.succession import get_replacing_id, was_successor
+from django_belay.records.tags import TagDigests
 from django_belay.storage.base.ancestry import Ancestry
 from django_belay.storage.base.erasure import find_owing, find_spreads
 from django_belay.storage.base.reads import read_outlines
 
 from .forecast import get_parked_state
-from .relatives import read_descendants
+from .relatives import has_other_tags, read_descendants
 from .undone_work import find_undone_work
 from .values import Risk
 
@@ -36,12 +37,14 @@ def find_risks(
     group: Container[int] = (),
     *,
     root_id: int | None = None,
+    tags: TagDigests | None = None,
 ) -> dict[int, Risk]:
     """Return the risks of applying an action to the jobs, by ID.
 
     Args:
         group: The IDs of the whole selection.
         root_id: For a retry, an ancestor that the person has chosen. Neither it nor its own ancestors count.
+        tags: The tags by which the jobs were found.
     """
     match action:
         case Retry() | Unfreeze():
@@ -61,7 +64,10 @@ def find_risks(
             risks = dict(
                 [*_find_copies(storage, jobs), *_find_needed(storage, jobs), *find_cleanups(storage, jobs)]
             )
-            return risks | {pk: Risk("owed_undo", pk) for pk in find_owing(storage, jobs)}
+            risks |= {pk: Risk("owed_undo", pk) for pk in find_owing(storage, jobs)}
+            return risks | {
+                job.id: Risk("other_tags") for job in jobs if tags and has_other_tags(storage, job, tags)
+            }
     return {}
 
 

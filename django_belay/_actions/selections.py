@@ -13,7 +13,6 @@ from django_belay.contract.actions import (
     Action,
     Cancel,
     Dismiss,
-    Erase,
     Reschedule,
     Retry,
     Unfreeze,
@@ -24,7 +23,6 @@ from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.records.cleanup import can_dismiss
 from django_belay.records.compensations import list_compensations
-from django_belay.records.retry_reasons import OTHER_TAGS_REASON
 from django_belay.records.unfreezing import is_frozen_by_handler
 from django_belay.storage.base import Controlled
 from django_belay.storage.base.reads import BATCH, read_outlines
@@ -129,11 +127,7 @@ class _Pass:
                 workflow_id = job.workflow_id if job else None
                 items[result.job_id] = Item(result=result, is_selected=is_selected, workflow_id=workflow_id)
             jobs = [job for job in found.values() if job and _may_change(action, job)]
-            risks |= find_risks(self.storage, action, jobs, group, root_id=root_id)
-            if isinstance(action, Erase) and self.request.tags:
-                for job in jobs:
-                    if relatives.has_other_tags(self.storage, job, self.request.tags):
-                        items[job.id].result = replace(items[job.id].result, reason=OTHER_TAGS_REASON)
+            risks |= find_risks(self.storage, action, jobs, group, root_id=root_id, tags=self.request.tags)
         if isinstance(action, Retry):
             risks = find_retry_risks(self.storage, action, risks, group, self.now, root_id=root_id)
         for pk, risk in risks.items():

@@ -14,7 +14,7 @@ from django_belay.engine.enqueueing.tags import Tagger, list_key_ids, list_tag_n
 from django_belay.records.copies import find_source_id
 from django_belay.records.messages import read_link
 from django_belay.records.reserved import CLEANUP
-from django_belay.records.tags import Tags, get_tags, is_untagged, select_inherited
+from django_belay.records.tags import Tags, get_tags, is_untagged, layer_tags
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.reads import BATCH, iter_jobs, read_jobs
@@ -91,5 +91,4 @@ def _derive(job: Job, inherited: Tags) -> Tags:
     if read_link(job)[1] or find_source_id(job):  # Its meta is a copy, which doesn't override.
         own = Tagger(definition, job.meta, settings, own_meta={}).derive(job.input)
     # What it has inherited before stays, because that job may have been pruned.
-    layers = (tags, get_tags(job.meta), inherited, own)
-    return tags and tags | {name: digest for one in layers for name, digest in select_inherited(one).items()}
+    return tags and layer_tags(tags, get_tags(job.meta), inherited, own)

@@ -21,6 +21,7 @@ RiskCode: TypeAlias = Literal[
     "undoes_ancestor",
     "result_needed",
     "copy_remains",
+    "other_tags",
     "waiting",
 ]
 
@@ -34,6 +35,7 @@ _REASONS: Final[dict[RiskCode, str]] = {
     "result_needed": retry_reasons.SIDE_EFFECT_REASON + " fail an unfinished job that reads its result",
     "copy_remains": retry_reasons.SIDE_EFFECT_REASON
     + " leave a copy of its data in job {job_id}, which still needs it",
+    "other_tags": retry_reasons.OTHER_TAGS_REASON,
     "waiting": retry_reasons.WAITING_REASON,
 }
 
@@ -42,7 +44,7 @@ class Risk(NamedTuple):
     """How an action on a job could lose, undo or repeat work as a side effect.
 
     Attributes:
-        job_id: The job whose work is at stake. It is ``None`` for a job's own handler, wait or result.
+        job_id: The job whose work is at stake. It is ``None`` for a job's own handler, wait, result or links.
         step: For ``"handler_step"``, the step that was called while an error was handled.
     """
 

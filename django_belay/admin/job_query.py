@@ -80,7 +80,7 @@ class QueryPlan:
         expired_waits: The condition for waits past their deadline, if they match too. They also have an index.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
         is_by_identifier: Whether a search matched an identifier, so that no text was searched.
-        tags: The tags that every job has.
+        tags: The tags that were searched for.
         tag: The name and the digests of a tag whose index lists the candidates.
         has_unindexed: Whether any filter has no index.
         since, until: Bounds on ``inserted_at``, if known.

@@ -56,6 +56,8 @@ def describe_risk(risk: Risk, style: Style) -> str:
             text = _(
                 "Job {id} has a copy of its data, and still needs it. Erase this job again once that has finished."
             )
+        case "other_tags":
+            text = _("The job has continued with other tags, whose data would be erased too.")
         case "waiting":
             text = _(
                 "It is waiting. At the new time its wait times out, even if it had no timeout. The job may then "

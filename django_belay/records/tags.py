@@ -4,7 +4,7 @@ A job's *tags* map each name that ``TAGS`` had when the job was stored to the di
 it has no value. A keyed digest starts with the ID of its key and a hyphen. A job is *untagged* if it lacks a name, or
 has a digest of a key that is no longer configured: it may have a value that no lookup finds.
 
-A job that was given the results of jobs with different values has ``SEVERAL_TAGS`` instead of a digest, and a valueless
+A job that inherits different values from several jobs has ``SEVERAL_TAGS`` instead of a digest, and a valueless
 name for each of theirs: ``{"customer": "$several", "$part:9f2c…": null, "$part:07be…": null}``. No search finds it, but
 erasing any of those values reports it.
 """
@@ -65,11 +65,14 @@ def merge_tags(origins: Iterable[Tags]) -> Tags:
     return merged
 
 
-def select_inherited(tags: Tags) -> Tags:
-    """Return the tags that have a value, and the parts of those that have several."""
-    return {
-        name: digest for name, digest in tags.items() if isinstance(digest, str) or name.startswith(TAG_PART)
-    }
+def layer_tags(base: Tags, *layers: Tags) -> Tags:
+    """Return the names of ``base``, and for each name the value from the last layer that has one."""
+    tags = dict(base)
+    for layer in layers:
+        tags |= select_values(layer) | {name: None for name in layer if name.startswith(TAG_PART)}
+    if SEVERAL_TAGS in tags.values():
+        return tags
+    return {name: digest for name, digest in tags.items() if not name.startswith(TAG_PART)}
 
 
 def is_untagged(tags: Tags, names: Collection[str], key_ids: Collection[str]) -> bool:
@@ -86,7 +89,7 @@ def inherit_tags(meta: dict[str, JSON], origin: JSON) -> dict[str, JSON]:
 
     The job's own values win. If its origin is untagged, so is the job, unless it has a value for every name.
     """
-    tags = get_tags(origin) | select_values(get_tags(meta))
+    tags = layer_tags(get_tags(origin), get_tags(meta))
     if tags:
         return {**meta, TAGS_KEY: tags}
     return {key: value for key, value in meta.items() if key != TAGS_KEY} if TAGS_KEY in meta else meta

@@ -158,15 +158,21 @@ def test_the_index_of_the_journal_has_the_tags(reader: Client) -> None:
     assert "USING PRIMARY KEY (digest=? AND job_id>? AND job_id<?)" in plan
 
 
-def test_erasing_all_matches_of_a_tag_skips_a_job_that_has_served_another() -> None:
+@pytest.mark.parametrize("tenant", [None, "a"])
+def test_erasing_all_matches_of_a_tag_skips_a_job_that_has_served_another(tenant: str | None) -> None:
     @job(kind="admin_tags.each")
     def each(ctx, document_id: int) -> None:
         if document_id == 7:
             ctx.continue_as_new(document_id=8)
 
-    shared, own = each.enqueue(7), each.enqueue(8)
-    drain()
-    wait_for_index()
-    user = user_with("view_job", "view_job_payload", "erase_payload")
-    confirm(user, "erase", act(user, "erase", query="q=document_id%3D8"))
+    with override_belay(META=[f"{__name__}.capture"], IDENTITY_META=["tenant"] if tenant else []):
+        token = META.set({"tenant": tenant})
+        shared, own = each.enqueue(7), each.enqueue(8)
+        META.reset(token)
+        drain()
+        wait_for_index()
+        user = user_with("view_job", "view_job_payload", "erase_payload")
+        page = act(user, "erase", query="q=document_id%3D8")
+        assert "The job has continued with other tags" in page.content.decode()
+        confirm(user, "erase", page)
     assert [one.refresh().job.input == ERASED for one in (shared, own)] == [False, True]

@@ -282,7 +282,7 @@ def test_erasing_by_tag_covers_a_chords_body_and_tasks_that_predate_tags(project
     for _ in range(2):
         process = project.manage("belay_jobs", "erase", "--tag=customer=8", "--cancel-all", check=False)
         assert process.returncode
-        assert f"Job {shared} remains: it was given" in process.stdout
+        assert f"Job {shared} remains: it also has data with other tags" in process.stdout
     assert count_letters(project, 9) == counts[2]
     project.manage("belay_jobs", "erase", str(shared))
     project.manage("belay_jobs", "erase", "--tag=customer=8")
@@ -349,9 +349,10 @@ def test_erasing_by_tag_covers_the_failures_that_celery_has_copied(project):
 
 @pytest.mark.release
 @both_storages
-def test_erasing_by_tag_cancels_a_waiting_chord_unless_it_is_shared(project):
+@pytest.mark.parametrize("body", ["copy.s()", "read.si(7)"])
+def test_erasing_by_tag_cancels_a_waiting_chord_unless_it_is_shared(project, body):
     create(project, TAGGED_TASKS, settings='BELAY["TAGS"] = ["customer"]')
-    call(project, "chord([read.s(7)], copy.s())(); chord([read.s(7), read.s(8)], copy.s())()")
+    call(project, f"chord([read.s(7)], {body})(); chord([read.s(7), read.s(8)], {body})()")
 
     def list_states():
         return sorted(state for kind, state, _ in summary(project) if kind == "chord_unlock")
@@ -403,6 +404,68 @@ def test_chords_body_inherits_tags_only_if_it_is_given_the_results(project):
     for pk in (7, 8, 9):
         project.manage("belay_jobs", "erase", f"--tag=customer={pk}")
         assert count_letters(project, pk) == 0
+
+
+MAILING_TASKS = """
+    @app.task
+    def start(*_):
+        return 8
+
+    @app.task
+    def stop():
+        raise ValueError
+
+    @app.task
+    def mail(previous, customer, text):
+        pass
+
+    @app.task
+    def alert(request, error, traceback, customer, text):
+        pass
+"""
+
+
+@pytest.mark.release
+@both_storages
+@pytest.mark.parametrize("is_tagged_later", [False, True])
+def test_a_task_has_the_tags_of_the_later_calls_in_its_message(project, is_tagged_later):
+    settings = """
+        import os
+        BELAY["TAGS"] = [] if os.path.exists(os.path.join(os.path.dirname(__file__), "no-tags")) else ["customer"]
+    """
+    create(project, MAILING_TASKS, settings=settings)
+    if is_tagged_later:
+        project.write("no-tags", "")
+    call(
+        project,
+        """
+        for pk in (7, 8):
+            text = f"letter {pk}"
+            chain(start.s(), start.s(), mail.s(pk, text))()
+            chain(stop.s(), mail.si(9, pk, text))()
+            chord([start.s(), chain(start.s(), start.s())], mail.s(pk, text))()
+            chord([stop.s()], chain(start.s(), group(mail.s(customer=pk, text=text), start.s())))()
+            start.apply_async(link=start.s().set(link=[mail.s(pk, text)]))
+            start.apply_async(link_error=alert.s(customer=pk, text=text))
+        chain(start.s(), group(mail.s(1, "letter 1"), mail.s(2, "letter 2")))()
+        """,
+    )
+    project.start_worker()
+    project.until(lambda: all(job["state"] in ("succeeded", "failed") for job in project.jobs()))
+    if is_tagged_later:
+        (project.path / "no-tags").unlink()
+        project.manage("belay_jobs", "tag")
+    kept = find_text(project, "letter 8")
+
+    project.manage("belay_jobs", "erase", "--tag=customer=7")
+    assert (find_text(project, "letter 7"), find_text(project, "letter 8")) == ([], kept)
+
+    [shared] = {*find_text(project, "letter 1")} & {*find_text(project, "letter 2")}
+    process = project.manage("belay_jobs", "erase", "--tag=customer=1", check=False)
+    assert f"Job {shared} remains: it also has data with other tags" in process.stdout
+    assert find_text(project, "letter 1") == [shared]
+    code = "print([one.id for one in client.list_jobs() if '$part:' in str(one.job.meta)])"
+    assert json.loads(call(project, code)) == [shared]
 
 
 @both_storages

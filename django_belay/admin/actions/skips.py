@@ -34,6 +34,7 @@ _REASONS: Final = {
     "undoes_ancestor": _("A parent job that is not selected could fail, and its work would be undone."),
     "result_needed": _("An unfinished parent or workflow may still read the result."),
     "copy_remains": _("A failure handler, a cleanup job or a fork still needs its copy of the data."),
+    "other_tags": _("The job has continued with other tags, whose data would be erased too."),
     "waiting": _("A wait can be ended only from a job’s own page."),
     "unconfirmed": _("A call has had no result for over a day, so repeating it must be confirmed."),
     "overdue": _("The deadline has passed. Enter a new deadline, or “none”."),

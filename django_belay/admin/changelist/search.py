@@ -77,7 +77,9 @@ def _filter_tags(jobs: JobListQuerySet, terms: list[str]) -> tuple[JobListQueryS
         return jobs.filter_tags(tags), others
     # Each tenant has its own digest, so only a scan of the arguments finds the value in all of them.
     in_payloads = reduce(and_, (reduce(or_, match_values(term)) for _, term in found.values()))
-    return jobs.filter(match_tags(tags) | in_payloads), others
+    jobs = jobs.filter(match_tags(tags) | in_payloads)
+    jobs.plan = replace(jobs.plan, tags=tags)
+    return jobs, others
 
 
 def _list_texts(term: Term) -> list[str]:

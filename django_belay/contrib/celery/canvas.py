@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from kombu.utils.functional import maybe_list
+
 CHORD_UNLOCK: Final = "celery.chord_unlock"
 
 
@@ -48,3 +50,35 @@ def iter_header_ids(request: Mapping[str, Any]) -> Iterator[str]:
     for (task_id, parent), members in filter(None, results):
         yield task_id
         results += [parent, *(members or ())]
+
+
+def iter_later_calls(request: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the name and the arguments of each task whose signature is in a task's message.
+
+    ``None`` stands for the result that a task will be given.
+    """
+    body = request["args"][1] if request.get("task") == CHORD_UNLOCK else request.get("chord")
+    yield from _iter_calls([body, *(request.get("chain") or ()), *(request.get("callbacks") or ())], [None])
+    yield from _iter_calls(request.get("errbacks") or (), None)
+
+
+def _iter_calls(signatures: Iterable[Any], given: list[Any] | None) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Celery puts ``given`` before a signature's arguments. For an error callback, their number is not known."""
+    for signature in filter(None, signatures):
+        args: list[Any] | None = list(signature.get("args") or ())
+        if not signature.get("immutable"):
+            args = None if given is None else [*given, *(args or ())]
+        parts, options = _list_parts(signature), signature.get("options") or {}
+        match signature.get("subtask_type"):
+            case "chain":
+                yield from _iter_calls(parts[:1], args)
+                yield from _iter_calls(parts[1:], [None])
+            case "group" | "chord":
+                yield from _iter_calls(parts, args)
+                yield from _iter_calls([signature["kwargs"].get("body")], [None])
+            case _:
+                yield signature["task"], {"args": args or [], "kwargs": signature.get("kwargs") or {}}
+        for name in ("chord", "chain", "link", "link_error"):
+            yield from _iter_calls(
+                maybe_list(options.get(name)) or (), None if name == "link_error" else [None]
+            )

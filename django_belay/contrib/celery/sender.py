@@ -29,7 +29,7 @@ from django_belay.contrib.celery.current import (
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
-from django_belay.contrib.celery.tags import find_given_tags
+from django_belay.contrib.celery.tags import derive_later_tags, find_given_tags
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
@@ -37,7 +37,7 @@ from django_belay.engine.contexts.sync_context import get_job_run
 from django_belay.engine.run import expect_result
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.records.reserved import TAGS_KEY
-from django_belay.records.tags import get_tags, inherit_tags
+from django_belay.records.tags import get_tags, inherit_tags, layer_tags
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Inserted
 from django_belay.utils.log import get_logger
@@ -75,7 +75,7 @@ class JobProducer:
         self._options = options
         self.connection = _compat.get_broker_connection(app)  # Celery reads its error classes.
 
-    def publish(self, body: object, *, exchange: object, routing_key: object, **arguments: Any) -> None:
+    def publish(self, body: Any, *, exchange: object, routing_key: object, **arguments: Any) -> None:
         if "task" not in arguments["headers"]:
             raise ConfigurationError("The Celery bridge needs task_protocol = 2, which is the default.")
         message = Message.build(body, **arguments)
@@ -98,6 +98,8 @@ class JobProducer:
         ):
             expect_result()  # Another result backend would not report a wait.
         job = self._build_job(message, options)
+        if conf.get().tags:
+            self._inherit_tags(job, {"task": message.name, "args": body[0], **body[2]})
         if (enqueue_for_entry := scheduled_enqueue.get()) is not None:
             enqueue_for_entry(job)
         else:
@@ -122,12 +124,17 @@ class JobProducer:
         except PayloadTooLarge:
             job = build({**value, "message": message.compress().to_json()})
         job.unique_key, job.unique_mode = unique_key(message.task_id), "always"
-        if run is not None and conf.get().tags and (task := self._app.current_worker_task):
-            request, tags = vars(task.request), get_tags(run.context.job.meta)
-            given = with_storage(lambda storage: find_given_tags(storage, message.name, request, tags))
+        return job
+
+    def _inherit_tags(self, job: NewJob, request: dict[str, Any]) -> None:
+        run, task = current_task_run.get(), self._app.current_worker_task
+        if run is not None and task:
+            sender, tags = vars(task.request), get_tags(run.context.job.meta)
+            given = with_storage(lambda storage: find_given_tags(storage, job.kind, sender, tags))
             if given is not None:
                 job.meta = inherit_tags(job.meta, {TAGS_KEY: given})
-        return job
+        if later := derive_later_tags(request, job.meta):
+            job.meta = {**job.meta, TAGS_KEY: layer_tags(get_tags(job.meta), later, get_tags(job.meta))}
 
 
 @lru_cache(maxsize=256)

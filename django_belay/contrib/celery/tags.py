@@ -1,4 +1,4 @@
-"""A task inherits the tags of the tasks whose results it is given.
+"""A task inherits the tags of the tasks whose results it is given, or else of the later calls that its message holds.
 
 The next task of a chain and a callback get the result of the task that sends them. A chord's body gets those of the
 whole header, but is sent by its last task or by ``celery.chord_unlock``, depending on the result backend. Each task of
@@ -12,10 +12,14 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from django_belay import conf
+from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text
 from django_belay.contrib.celery import unique_key
-from django_belay.contrib.celery.canvas import CHORD_UNLOCK, list_first_tasks
+from django_belay.contrib.celery.canvas import CHORD_UNLOCK, iter_later_calls, list_first_tasks
+from django_belay.engine.enqueueing.tags import Tagger
 from django_belay.records.tags import Tags, merge_tags
+from django_belay.registry import registry
 from django_belay.storage.base import Storage
 
 _TAGS: Final = "tags:"
@@ -26,6 +30,14 @@ def note_header(storage: Storage, request: Mapping[str, Any], tags: Tags, now: d
     if tags and request.get("chord") and request.get("group"):
         name = _TAGS + hashlib.sha256(json_text(sorted(tags.items())).encode()).hexdigest()[:32]
         storage.write_signal(unique_key(request["group"]), name, tags, now=now)
+
+
+def derive_later_tags(request: Mapping[str, Any], meta: Mapping[str, JSON]) -> Tags:
+    """Return the values that the rest of a task's chain, its chord's body and its callbacks have as arguments."""
+    return merge_tags(
+        Tagger(registry.find(name), meta, conf.get(), own_meta={}).derive(call)
+        for name, call in iter_later_calls(request)
+    )
 
 
 def find_given_tags(storage: Storage, name: str, request: Mapping[str, Any], tags: Tags) -> Tags | None:

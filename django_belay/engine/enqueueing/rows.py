@@ -65,7 +65,7 @@ from django_belay.records.reserved import (
     copy_meta,
 )
 from django_belay.records.retention import encode_periods
-from django_belay.records.tags import get_tags, inherit_tags, select_inherited, select_values
+from django_belay.records.tags import get_tags, inherit_tags, layer_tags
 from django_belay.registry import (
     Debounce,
     JobDefinition,
@@ -312,7 +312,7 @@ class RowBuilder:
             meta[INPUT_ZONES_KEY] = encode_zones(zones, self._limits.encryption_keys if is_secret else None)
         if self._tagger:  # The meta option may be a copy of another job's, with its tags.
             own = self._tagger.derive(value, encrypted=is_secret)
-            meta[TAGS_KEY] = own | select_inherited(get_tags(meta)) | select_values(own)
+            meta[TAGS_KEY] = layer_tags(own, get_tags(meta), own)
         last = self._last_meta
         if meta != last:
             self._last_meta = last = meta
@@ -495,7 +495,7 @@ def move_to_schema(
     job = replace(job, meta={**job.meta, SCHEMA_KEY: schema})
     if limits.tags:
         own = _make_tagger(registry.find(job.kind), job.meta, limits).derive(job.input)
-        job.meta[TAGS_KEY] = get_tags(job.meta) | select_values(own)
+        job.meta[TAGS_KEY] = layer_tags(get_tags(job.meta), own)
     if not job.unique_key or not options.unique:
         return job
     input = job.input.passed if isinstance(job.input, PartitionedInput) else job.input

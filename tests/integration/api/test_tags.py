@@ -11,6 +11,7 @@ from django.core.management import CommandError, call_command
 from django_belay import Debounce, Workflow, bulk, client, conf, job, schedules, step
 from django_belay.db import storage_for_client
 from django_belay.exceptions import Cancel, ConfigurationError, InvalidInput
+from django_belay.records.tags import merge_tags
 from django_belay.storage.base import JobFilter
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
@@ -335,3 +336,10 @@ def test_turning_tags_on_does_not_repeat_the_enqueues_of_a_waiting_job():
         handle = programs.start(main)
     assert programs.finish(handle) == "succeeded"
     assert len(storage_for_client().storage.list_jobs(JobFilter(kind="tags.page"), limit=5)) == 1
+
+
+def test_a_copied_meta_keeps_several_values_unless_the_job_has_its_own():
+    origins = [page.enqueue(document_id=pk).job.meta["$tags"] for pk in (1, 2)]
+    meta = {"$tags": merge_tags(origins)}
+    assert page.using(meta=meta).enqueue().job.meta["$tags"] == meta["$tags"]
+    assert page.using(meta=meta).enqueue(document_id=1).job.meta["$tags"] == origins[0]
