@@ -26,7 +26,7 @@ from datetime import datetime
 from typing import Any, Literal, Unpack, cast
 
 from django_belay import conf
-from django_belay._api import addresses, control, divergences, enqueue, messages
+from django_belay._api import addresses, control, enqueue, messages
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.control import (
@@ -298,7 +298,7 @@ def accept_divergence(
     unchanged if something else froze it, or if continuing may repeat a finished call. See ``retry()`` for ``confirm``
     and ``deadline``.
     """
-    return divergences.accept(job_id, confirm=confirm, deadline=to_new_deadline(deadline))
+    return running.accept_divergence(job_id, confirm=confirm, deadline=to_new_deadline(deadline))
 
 
 def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:

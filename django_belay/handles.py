@@ -10,7 +10,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api import control, divergences, results
+from django_belay._api import control, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.boundary import running
 from django_belay._api.due_times import KEEP, resolve_timestamp, to_new_deadline
@@ -256,7 +256,9 @@ class JobHandle(Generic[R_co]):
     ) -> Controlled | Deferred[Controlled]:
         """Let the job continue past the divergence that froze it. See ``client.accept_divergence()``."""
         new_deadline = to_new_deadline(deadline)
-        return self._apply(lambda job_id: divergences.accept(job_id, confirm=confirm, deadline=new_deadline))
+        return self._apply(
+            lambda job_id: running.accept_divergence(job_id, confirm=confirm, deadline=new_deadline)
+        )
 
     def erase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Erase the finished job's application data. See ``client.erase_payload()``."""

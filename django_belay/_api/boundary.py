@@ -1,7 +1,8 @@
 """The boundaries at which the API loads more than it takes to define jobs.
 
 ``writes`` comes with the storage backend, which is opened for the first call that needs it. Use ``running`` only if
-the caller is in a job, or is about to replay or fork one. Workers and ``drain()`` load it beforehand.
+the caller is in a job, or is about to replay or fork one, or to accept its divergence. Workers and ``drain()`` load it
+beforehand.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from django_belay._api.divergences import accept as accept_divergence
 from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
 from django_belay._api.step_limit import get_limit
@@ -40,6 +41,7 @@ __all__ = [
     "EnqueueCall",
     "RunningJob",
     "Task",
+    "accept_divergence",
     "adopt_rule",
     "as_timeout",
     "call_step",

@@ -34,12 +34,13 @@ _BOOLEANS = {
     **dict.fromkeys(("false", "no", "n", "off", "0"), False),
 }
 
-_NUMBER = re.compile(r"[+-]?(\d{1,30}(_\d{1,30}){0,9}(\.\d{0,30})?|\.\d{1,30})(e[+-]?\d{1,2})?", re.I)
-_GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([, \u00a0\u202f]\d{3})+(\.\d+)?")
-_SEPARATORS = re.compile(r"[, \u00a0\u202f]")
-_ONE_GROUP = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
-_CURRENCY = re.compile(r"^(us)?\$|^usd|(usd|\$)$", re.I)
-_SIZE = re.compile(r"(.*?)(?:([kmgt])(?:i?b|i)?|(b))?", re.I | re.S)
+# Every process loads this module and few use these patterns, so they are compiled on first use.
+_NUMBER = r"(?i)[+-]?(\d{1,30}(_\d{1,30}){0,9}(\.\d{0,30})?|\.\d{1,30})(e[+-]?\d{1,2})?"
+_GROUPED = r"[+-]?[1-9]\d{0,2}([, \u00a0\u202f]\d{3})+(\.\d+)?"
+_SEPARATORS = r"[, \u00a0\u202f]"
+_ONE_GROUP = r"[+-]?[1-9]\d{0,2}([.,])\d{3}"
+_CURRENCY = r"(?i)^(us)?\$|^usd|(usd|\$)$"
+_SIZE = r"(?is)(.*?)(?:([kmgt])(?:i?b|i)?|(b))?"
 
 SECOND = timedelta(seconds=1)
 
@@ -56,21 +57,17 @@ _UNITS = {
     for name in names.split()
 }
 _MAX_LENGTH = 100
-_PART = re.compile(r"([\d.][\d.,_]*)\s*([a-z]+)[\s,]*", re.I)
-_PER = re.compile(r"/|\bper\b", re.I)
+_PART = r"(?i)([\d.][\d.,_]*)\s*([a-z]+)[\s,]*"
+_PER = r"(?i)/|\bper\b"
 # The period of one rate, and the number of the next.
-_BETWEEN_RATES = re.compile(r"(.{1,40}?)(?:[\s,;+&|]|\band\b){1,10}(\d[\d,._]*)", re.I)
+_BETWEEN_RATES = r"(?i)(.{1,40}?)(?:[\s,;+&|]|\band\b){1,10}(\d[\d,._]*)"
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
-_RELATIVE = re.compile(
-    r"(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?", re.I | re.S
-)
-_ISO_DATE = re.compile(
-    r"\d{4}(?:[-/.]\d\d?[-/.]\d\d?|\d{4}|-?W\d\d(?:-?\d)?)(?=$|[T\s]|\D\d\d[\d:.,Z+-]*$)", re.I
-)
-_YEAR_LAST = re.compile(r"\d\d?([-/.])\d\d?\1\d\d")
-_COMPACT_DATE = re.compile(r"(19[7-9]|20\d)\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
+_RELATIVE = r"(?is)(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?"
+_ISO_DATE = r"(?i)\d{4}(?:[-/.]\d\d?[-/.]\d\d?|\d{4}|-?W\d\d(?:-?\d)?)(?=$|[T\s]|\D\d\d[\d:.,Z+-]*$)"
+_YEAR_LAST = r"\d\d?([-/.])\d\d?\1\d\d"
+_COMPACT_DATE = r"(19[7-9]|20\d)\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])"
 # YYYYDDMM, DDMMYYYY, MMDDYYYY, a date with a time, or a Unix timestamp.
-_DATE_LIKE = re.compile(r"20[2-9]\d[0-3]\d[0-3]\d|[0-3]\d[0-3]\d20[2-9]\d|\d{10,}")
+_DATE_LIKE = r"20[2-9]\d[0-3]\d[0-3]\d|[0-3]\d[0-3]\d20[2-9]\d|\d{10,}"
 
 
 class ParseError(BelayError, ValueError):
@@ -147,11 +144,11 @@ def hint_for(name: object, known: Collection[str], default: str | None = None) -
 def parse_number(text: str) -> Decimal:
     """Parse a finite decimal number exactly."""
     number = clean(text)
-    if (match := _ONE_GROUP.fullmatch(number)) and match[1] == ",":
+    if (match := re.fullmatch(_ONE_GROUP, number)) and match[1] == ",":
         raise _invalid(text, f"is ambiguous. Write {number.replace(',', '')} or {number.replace(',', '.')}.")
-    if _GROUPED.fullmatch(number):
-        number = _SEPARATORS.sub("", number)
-    if not _NUMBER.fullmatch(number):
+    if re.fullmatch(_GROUPED, number):
+        number = re.sub(_SEPARATORS, "", number)
+    if not re.fullmatch(_NUMBER, number):
         hint = " Use a point as the decimal separator." if re.search(r"\d,\d", number) else ""
         raise _invalid(text, f"is not a number.{hint}")
     return Decimal(number)
@@ -160,11 +157,11 @@ def parse_number(text: str) -> Decimal:
 def parse_integer(text: str, *, minimum: int = -MAX_BIGINT - 1, maximum: int = MAX_BIGINT) -> int:
     """Parse an integer, which can have thousands separators."""
     digits = clean(text)
-    if (match := _ONE_GROUP.fullmatch(digits)) and match[1] == ".":
+    if (match := re.fullmatch(_ONE_GROUP, digits)) and match[1] == ".":
         raise _invalid(text, "is ambiguous. Write a whole number without a point.")
-    if _GROUPED.fullmatch(digits):
-        digits = _SEPARATORS.sub("", digits)
-    if not _NUMBER.fullmatch(digits) or (number := Decimal(digits)) != int(number):
+    if re.fullmatch(_GROUPED, digits):
+        digits = re.sub(_SEPARATORS, "", digits)
+    if not re.fullmatch(_NUMBER, digits) or (number := Decimal(digits)) != int(number):
         raise _invalid(text, "is not an integer.")
     if number < minimum:
         raise _invalid(text, f"must be at least {minimum:,}.")
@@ -185,7 +182,7 @@ def parse_id(text: str) -> int:
 
 def parse_money(text: str) -> Decimal:
     """Parse an amount of US dollars, such as ``1.50`` or ``$1.50``."""
-    amount = parse_number(_CURRENCY.sub("", clean(text)))
+    amount = parse_number(re.sub(_CURRENCY, "", clean(text)))
     try:
         to_micros(amount)
     except ValueError:
@@ -200,7 +197,7 @@ def parse_size(text: str, *, unit: int = 1) -> int:
 
     ``unit`` is the number of bytes that a number without a unit counts.
     """
-    match = _SIZE.fullmatch(clean(text))
+    match = re.fullmatch(_SIZE, clean(text))
     if match is None or not match[1][:1].isdigit():
         raise _invalid(text, "is not a size such as 512MB or 2GB.")
     number, prefix, in_bytes = match.groups()
@@ -224,8 +221,8 @@ def parse_duration(text: str, *, unit: timedelta | None = SECOND) -> timedelta:
                 if unit is None:
                     raise _invalid(text, f"needs a unit, as in {value}s, {value}m, {value}h or {value}d.")
                 return unit * float(parse_number(value))
-            if value and not _PART.sub("", value):
-                return _add_parts(text, _PART.findall(value))
+            if value and not re.sub(_PART, "", value):
+                return _add_parts(text, re.findall(_PART, value))
         except OverflowError:
             raise _invalid(text, "is too long a duration.") from None
     raise _invalid(text, "is not a duration such as 90s, 5m, 1h30m or 7d.")
@@ -246,7 +243,7 @@ def _add_parts(text: str, parts: list[tuple[str, str]]) -> timedelta:
 
 def is_rate(text: str) -> bool:
     """Return whether the text has a period, rather than being a plain number."""
-    return _PER.search(text) is not None
+    return re.search(_PER, text) is not None
 
 
 def parse_rate(text: str) -> tuple[int, int]:
@@ -254,7 +251,7 @@ def parse_rate(text: str) -> tuple[int, int]:
 
     A number below 1 means one unit in a longer period, which is rounded up to whole seconds.
     """
-    parts = _PER.split(text)
+    parts = re.split(_PER, text)
     if rates := _split_rates(parts):
         listed = ", ".join(f'"{rate}"' for rate in rates)
         raise _invalid(
@@ -263,7 +260,7 @@ def parse_rate(text: str) -> tuple[int, int]:
         )
     if len(parts) != 2 or not all(map(clean, parts)):
         raise _invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
-    if "." in parts[0] and not _ONE_GROUP.fullmatch(clean(parts[0])):
+    if "." in parts[0] and not re.fullmatch(_ONE_GROUP, clean(parts[0])):
         number, period_s = parse_number(parts[0]), parse_period(parts[1])
         numerator, denominator = number.as_integer_ratio()
         if 0 < number < 1:
@@ -284,7 +281,7 @@ def _split_rates(parts: list[str]) -> list[str]:
     """Return the rates of a text such as ``3/s, 60/h``, given its parts around the slashes, if it has several."""
     numbers, periods = [parts[0]], []
     for part in parts[1:-1]:
-        match = _BETWEEN_RATES.fullmatch(clean(part))
+        match = re.fullmatch(_BETWEEN_RATES, clean(part))
         if match is None:
             return []
         periods.append(match[1])
@@ -337,18 +334,18 @@ def parse_timestamp(
         if (days := _DAYS.get(value.lower())) is not None:
             day = now.astimezone(zone).date() + timedelta(days=days)
             return datetime.combine(day, time(), zone).astimezone(UTC)
-        if _YEAR_LAST.match(value):
+        if re.match(_YEAR_LAST, value):
             raise _invalid(text, "is ambiguous. Write the date as YYYY-MM-DD.")
-        is_date = len(value) == 8 and (unit is None or _COMPACT_DATE.fullmatch(value))
+        is_date = len(value) == 8 and (unit is None or re.fullmatch(_COMPACT_DATE, value))
         if value.isdigit() and not is_date:
-            if _DATE_LIKE.fullmatch(value):
+            if re.fullmatch(_DATE_LIKE, value):
                 _ambiguous(
                     warn if len(value) == 8 else None,
                     f"{_quote(text)} could be a date or a duration.",
                     reading="Using it as a duration.",
                     advice=f"Write YYYY-MM-DD or {value:.20}s.",
                 )
-        elif match := _ISO_DATE.match(value):
+        elif match := re.match(_ISO_DATE, value):
             clock = value[match.end() + 1 :]
             if value[match.end() :].startswith(("+", "-")):
                 problem = f"{_quote(text)} could end with a time or a UTC offset."
@@ -360,7 +357,7 @@ def parse_timestamp(
 
 
 def _parse_offset(text: str, *, past: bool, unit: timedelta | None) -> timedelta:
-    match = _RELATIVE.fullmatch(clean(text))
+    match = re.fullmatch(_RELATIVE, clean(text))
     if (
         match is None
         or (match["later"] and match[4])
