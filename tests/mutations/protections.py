@@ -982,7 +982,7 @@ PROTECTIONS: Final = (
     Protection(
         "a replay repeats a step's changes to a list",
         "engine/durable/step_calls/argument_watch.py",
-        "return Patcher(self.objects).apply(patches)",
+        "return Patcher(self.objects, job_changes, self._began_at).apply(patches)",
         "return None",
         "tests/integration/api/test_repeated_changes.py::test_every_run_sees_the_change[append-step]",
     ),

@@ -165,6 +165,80 @@ def test_concurrent_steps_may_append_to_one_list(delays):
     assert sorted(seen[0]) == [0, 1]
 
 
+def count(state, _):
+    state["done"] += 1
+
+
+def score(report, _):
+    report.score += 1
+
+
+def toggle(state, _):
+    state["on"] = not state["on"]
+
+
+#: A container, and what the job's own code does to it after each of several concurrent steps.
+SHARED = {
+    "counter": (lambda: {"done": 0}, count),
+    "field": (Report, score),
+    "toggle": (lambda: {"on": False}, toggle),
+    "pending list": (lambda: [0, 1, 2, 3, 4], list.remove),
+    "slots": (lambda: [None] * 5, lambda slots, number: slots.__setitem__(number, number)),
+    "set": (set, lambda members, number: members.symmetric_difference_update({"odd"})),
+}
+
+
+@pytest.mark.parametrize("name", SHARED)
+def test_replay_keeps_what_the_job_did_while_its_steps_ran(name):
+    """The last steps end together, so the record of each has the container as the first outcome left it."""
+    (create, change), seen = SHARED[name], []
+
+    async def main(ctx):
+        shared, is_changed = create(), asyncio.Event()
+
+        async def read(number, shared):
+            if number:
+                await is_changed.wait()
+
+        async def work(number):
+            await ctx.step(f"read-{number}", read, number, shared)
+            change(shared, number)
+            is_changed.set()
+
+        await asyncio.gather(*map(work, range(5)))
+        seen.append(repr(shared))
+        await ctx.sleep("pause", 1)
+
+    assert finish(start(main)) == "succeeded"
+    assert seen == [seen[0]] * 2
+
+
+def test_concurrent_steps_and_the_job_may_each_change_their_own_items():
+    seen = []
+
+    @step
+    async def fetch(number, state):
+        await asyncio.sleep(0.01 * (number % 2))
+        state[f"page {number}"] = number
+        state["fetched"] += 1
+
+    async def main(ctx):
+        state = {"fetched": 0, "done": 0}
+
+        async def work(number):
+            await fetch(number, state)
+            state["done"] += 1
+
+        for _ in range(2):
+            await asyncio.gather(*map(work, range(4)))
+            state["fetched"] *= 10
+        seen.append(state)
+        await ctx.sleep("pause", 1)
+
+    assert finish(start(main)) == "succeeded"
+    assert seen == [{"fetched": 440, "done": 8, **{f"page {number}": number for number in range(4)}}] * 2
+
+
 @each_call
 @pytest.mark.parametrize(
     "item", [Group(pk=1), Report(), mark_safe("<b>"), "x" * 600_000], ids=lambda item: type(item).__name__

@@ -13,7 +13,7 @@ item must be plain data. It is stored as itself if it is a JSON scalar, and othe
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import cached_property, partial
@@ -30,6 +30,7 @@ from django_belay.engine.durable.arguments.argument_changes import (
     read_items,
 )
 from django_belay.engine.durable.arguments.fingerprints import fingerprint, is_model
+from django_belay.engine.durable.arguments.job_changes import JobChanges
 from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.records.value_types import describe_types, restore_types
 
@@ -69,6 +70,12 @@ def _is_same(first: Any, second: Any) -> bool:
 def _count_common(first: list[Any], second: list[Any]) -> int:
     pairs = enumerate(zip(first, second, strict=False))
     return next((index for index, pair in pairs if not _is_same(*pair)), min(len(first), len(second)))
+
+
+def _has_change(now: list[Any], before: list[Any], after: list[Any]) -> bool:
+    """Return whether a patch adds or removes items, and other code has done all of that to the list already."""
+    has, had, gets = (Counter(map(fingerprint, items)) for items in (now, before, after))
+    return had != gets and gets - had <= has - had and had - gets <= had - has
 
 
 class Recorder:
@@ -177,8 +184,11 @@ class Recorder:
 class Patcher:
     """Applies the patches of a call that is replayed."""
 
-    def __init__(self, arguments: Mapping[str, Argument]) -> None:
+    def __init__(
+        self, arguments: Mapping[str, Argument], job_changes: JobChanges | None, began_at: int
+    ) -> None:
         self._arguments, self._snapshots = arguments, _index_snapshots(arguments)
+        self._job_changes, self._began_at = job_changes, began_at
         self._made: list[object] = []
         self._keys: dict[int, dict[str, list[object]]] = {}
 
@@ -191,9 +201,16 @@ class Patcher:
                     if _get_kind(snapshot.value) != kind:
                         raise Unrepeatable
                     self._patchers[kind](self, snapshot, *patch)
+                    if self._job_changes:
+                        self._job_changes.note_patched(snapshot.value)
             except Exception:
                 return str(path[0])
         return None
+
+    def _list_changed_by_job(self, snapshot: Snapshot) -> set[Any]:
+        return (
+            self._job_changes.list_since(snapshot, self._began_at, _is_same) if self._job_changes else set()
+        )
 
     def _find(self, path: list[Any]) -> object:
         item = self._arguments[path[0]].value
@@ -239,27 +256,35 @@ class Patcher:
             return
         common = min(len(now), len(after))
         has_only_grown = start == len(before) <= len(now)
-        if not has_only_grown or fingerprint(now[:common]) != fingerprint(after[:common]):
+        if has_only_grown and fingerprint(now[:common]) == fingerprint(after[:common]):
+            base.extend(snapshot.value, after[common:])
+        elif not _has_change(now, before, after):
             raise Unrepeatable
-        base.extend(snapshot.value, after[common:])
 
     def _patch_set(self, snapshot: Snapshot, removed: list[str], added: list[JSON]) -> None:
-        set.difference_update(snapshot.value, map(partial(self._find_key, snapshot), removed))
-        set.update(snapshot.value, map(self._decode, added))
+        kept = self._list_changed_by_job(snapshot)
+        set.difference_update(snapshot.value, set(map(partial(self._find_key, snapshot), removed)) - kept)
+        set.update(snapshot.value, (one for one in map(self._decode, added) if one not in kept))
 
     def _patch_dict(self, snapshot: Snapshot, removed: list[str], pairs: list[JSON]) -> None:
         # A subclass's own methods may convert the items, which were read without them.
         base: Any = OrderedDict if isinstance(snapshot.value, OrderedDict) else dict
-        for digest in removed:
-            base.pop(snapshot.value, self._find_key(snapshot, digest), None)
+        kept = self._list_changed_by_job(snapshot)
+        for key in set(map(partial(self._find_key, snapshot), removed)) - kept:
+            base.pop(snapshot.value, key, None)
         for key, item in pairs:
             is_known = isinstance(key, list) and key[0] == "key"
             found = self._find_key(snapshot, key[1]) if is_known else self._decode(key)
-            base.__setitem__(snapshot.value, found, self._decode(item))
+            value = self._decode(item)  # A later item may refer to it.
+            if found not in kept:
+                base.__setitem__(snapshot.value, found, value)
 
     def _patch_fields(self, snapshot: Snapshot, pairs: list[JSON]) -> None:
+        kept = self._list_changed_by_job(snapshot)
         for name, item in pairs:
-            setattr(snapshot.value, name, self._decode(item))
+            value = self._decode(item)
+            if name not in kept:
+                setattr(snapshot.value, name, value)
 
     _patchers: Final[dict[str, Callable[..., None]]] = {
         "list": _patch_list,

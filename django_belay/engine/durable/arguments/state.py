@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
+from functools import cached_property
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from django_belay.engine.durable.arguments.given_values import GivenValues
+from django_belay.engine.durable.arguments.job_changes import JobChanges
 from django_belay.engine.durable.arguments.restoration import Followed
 from django_belay.engine.durable.arguments.streams import SkippedStreams
 
@@ -38,7 +40,13 @@ class ArgumentState:
         self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, tuple[Any, Any]]] = {}
         self.lock = threading.Lock()
 
+    @cached_property
+    def job_changes(self) -> JobChanges:
+        """What the job's own code has done to the containers that replayed calls share with it."""
+        return JobChanges()
+
     def close(self) -> None:
         """Release the job's objects."""
         self.lost_changes.clear()
         self.undoable.clear()
+        vars(self).pop("job_changes", None)

@@ -110,6 +110,7 @@ class ArgumentWatch:
         self._job_run, self._step, self._function, self.objects = job_run, step, function, objects
         self._instances = find_new_instances(job_run, step, holders)
         self._returned: Argument | None = None
+        self._began_at = next(job_run.calls.arguments.job_changes.clock)
 
     @property
     def hashes(self) -> dict[str, dict[str, str]]:
@@ -231,4 +232,6 @@ class ArgumentWatch:
             patches = decrypt_if_needed(changes, self._job_run.services.options.encryption_keys)
         except InvalidInput:  # The key has been retired.
             return min(self.objects, default=None)
-        return Patcher(self.objects).apply(patches)
+        calls = self._job_run.calls
+        job_changes = calls.arguments.job_changes if path_checks.is_concurrent(calls) else None
+        return Patcher(self.objects, job_changes, self._began_at).apply(patches)
