@@ -20,7 +20,6 @@ from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.enqueueing.rows import ChildJob
 from django_belay.exceptions import Snooze
 from django_belay.parsing.durations import Duration
-from django_belay.records.own_meta import get_own_meta
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -51,7 +50,7 @@ class AsyncJobContext:
     @property
     def meta(self) -> JSON:
         """The free-form data the job was enqueued with."""
-        return get_own_meta(self.job.meta, with_budgets=self._job_run.sees_budgets)
+        return self._context.meta
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

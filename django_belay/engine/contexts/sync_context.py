@@ -38,7 +38,7 @@ class JobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = ("_job_run", "_log", "attempt", "id", "job", "kind")
+    __slots__ = ("_job_run", "_log", "_meta", "attempt", "id", "job", "kind")
 
     def __init__(self, job_run: durable.DurableRun) -> None:
         self.job: Job = job_run.run.job
@@ -47,11 +47,16 @@ class JobContext:
         self.attempt = self.job.attempt
         self._job_run = job_run
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
+        self._meta: tuple[JSON, bool, JSON] | None = None
 
     @property
     def meta(self) -> JSON:
         """The free-form data the job was enqueued with."""
-        return get_own_meta(self.job.meta, with_budgets=self._job_run.sees_budgets)
+        # Keep the copy, to which middleware may add. Its sources are set after the receivers of job_started have run.
+        stored, with_budgets = self.job.meta, self._job_run.sees_budgets
+        if self._meta is None or self._meta[0] is not stored or self._meta[1] != with_budgets:
+            self._meta = stored, with_budgets, get_own_meta(stored, with_budgets=with_budgets)
+        return self._meta[2]
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -106,3 +106,14 @@ def test_nothing_is_stored_where_it_does_not_apply():
     assert seen == [{}]
     assert storage().get_job(handle.id).input == {"row": ROW, "at": "2026-03-27T09:00:00+01:00"}
     assert list(storage().get_steps(handle.id)) == []
+
+
+def test_meta_is_one_object_throughout_a_run():
+    @job(kind="details.note")
+    def note(ctx, row: dict[str, str]):
+        ctx.meta["user"] = "ann"
+        seen.append(ctx.meta)
+
+    note.enqueue(ROW)
+    drain()
+    assert seen == [{"user": "ann"}]
