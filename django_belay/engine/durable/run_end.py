@@ -38,6 +38,7 @@ def check_handlers(calls: Calls, error: BaseException | None) -> BaseException |
     is_waiting = isinstance(error, Park | Snooze) and not isinstance(
         error, SimulatedCrash | path_checks.RetryInNewRun
     )
+    is_waiting = is_waiting and not _is_own_snooze(calls, error)
     if not (error is None or is_waiting) or not (calls.steps.has_history and calls.history.loaded):
         return None
     for entrance in list(calls.handlers.ahead.values()):
@@ -129,9 +130,14 @@ def _record_suspension(calls: Calls, run: Run, error: Park | Snooze, is_at_wait:
     path_checks.check_transaction(calls)  # That of a middleware is still open.
     if is_at_wait and not calls.cleanup.is_requested:
         path_checks.check_park(calls)
-    if isinstance(error, Snooze) and (calls.is_polling or error is not calls.stop):
+    if _is_own_snooze(calls, error):
         record_snooze(calls, run)
     calls.cleanup.mark_suspension()
+
+
+def _is_own_snooze(calls: Calls, error: BaseException | None) -> bool:
+    """Return whether the job's code has asked to start again, which it can do at another place in each run."""
+    return isinstance(error, Snooze) and (calls.is_polling or error is not calls.stop)
 
 
 def _record_events(calls: Calls, run: Run, services: Services, waits: Sequence[Wait[object]]) -> None:

@@ -13,7 +13,8 @@ from weakref import WeakKeyDictionary, WeakSet
 import asgiref.sync
 
 from django_belay._compat import event_loop
-from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
+from django_belay.engine.caller.current import find_caller
+from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller, get_sequence
 from django_belay.engine.durable.interrupts import is_handling_interrupt, started_by_handler
 
 # This becomes the current sequence at the task's first @step call. Until then, ctx calls ignore it.
@@ -83,6 +84,12 @@ def find_sequence(inherited: CallSequence) -> CallSequence:
     if sequence is None or inherited.owner is get_caller() or sequence.base is not inherited.base:
         return inherited
     return sequence
+
+
+def find_pool_call(root: CallSequence) -> CallSequence | None:
+    """Return the sequence of the caller's call in a thread pool, if its ``ctx`` calls are numbered by the job's."""
+    caller = find_caller()
+    return caller[1] if caller and caller[1].submitted_at and get_sequence(root) is root else None
 
 
 def is_caller(sequence: CallSequence) -> bool:

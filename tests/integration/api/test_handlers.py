@@ -233,6 +233,72 @@ def test_fallback_that_every_run_takes_survives_crashes_waits_and_later_errors(w
     assert (handle.refresh().state, done) == ("succeeded", ["charge", "fallback", "end"])
 
 
+@pytest.mark.parametrize("wait_in_place", [0, 5])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_step_in_a_handler_keeps_its_attempts(wait_in_place, is_nested):
+    @step(wait_in_place=wait_in_place)
+    def fetch():
+        fail_once()
+        done.append("fetched")
+
+    def fall_back():
+        try:
+            look_up()
+        except ConnectionError:
+            fetch()
+
+    inner = step(fall_back) if is_nested else fall_back
+    assert (run(lambda ctx: inner()).state, done) == ("succeeded", ["fetched"])
+
+
+def test_next_attempt_of_a_refund_is_not_skipped_to_deliver():
+    @step(wait_in_place=0)
+    def refund():
+        done.append("refunded")
+        down.clear()
+        raise TimeoutError
+
+    def order(ctx):
+        try:
+            look_up()
+        except ConnectionError:
+            refund()
+            raise
+        do("delivered")
+
+    assert (run(order).state, done) == ("failed", ["refunded"])
+
+
+def test_job_may_snooze_before_it_returns_to_a_handler():
+    runs = []
+
+    def order(ctx):
+        runs.append(ctx.id)
+        if len(runs) == 2:
+            ctx.snooze(1)
+        try:
+            look_up()
+        except ConnectionError:
+            do("fallback")
+        ctx.sleep("pause", 60)
+
+    assert (run(order).state, done, len(runs)) == ("succeeded", ["fallback"], 3)
+
+
+def test_named_step_that_fails_in_a_pool_is_retried_although_others_follow():
+    def send(number):
+        if number == 0:
+            fail_once()
+        done.append(number)
+
+    def order(ctx):
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(ctx.step, f"send-{number}", send, number) for number in range(3)]
+        return [future.result() for future in futures]
+
+    assert (run(order).state, done) == ("succeeded", [1, 2, 0])
+
+
 def test_task_that_ran_beside_a_handler_goes_on():
     async def slow():
         await ado("first")

@@ -27,7 +27,7 @@ from typing import Any, Literal
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence, get_caller, get_sequence, list_handling
 from django_belay.engine.durable.history.steps import Steps
-from django_belay.engine.durable.tasks import find_sequence, is_caller
+from django_belay.engine.durable.tasks import find_pool_call, find_sequence, is_caller
 from django_belay.engine.run import Run
 from django_belay.exceptions import Cancel
 from django_belay.records.reserved import EFFECTS
@@ -161,7 +161,7 @@ class DeferredRecords:
         """Mark the records that the caller moves past by making a durable call."""
         if not self._held:
             return
-        sequence = find_sequence(get_sequence(self._root))
+        sequence = find_pool_call(self._root) or find_sequence(get_sequence(self._root))
         handling = list_handling(sequence)
         for record in list(self._held):
             is_handling = any(one.error is record.error for one in handling) or (

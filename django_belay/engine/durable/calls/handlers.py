@@ -16,6 +16,7 @@ that leaves the handler is retried, and a later run is stopped if it gets to ``s
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -177,9 +178,10 @@ class Handlers:
 
     @cached_property
     def ahead(self) -> dict[str, Entrance]:
-        """The handlers of earlier runs that this run has yet to return to, by the names of their records."""
+        """The handlers of earlier runs that this run has yet to return to, in order, by the names of their records."""
         history = self._steps.history
         names = [name for name in history.headers if name.startswith(HANDLER)] if self._may_record else []
+        names.sort(key=history.get_position)
         entrances = {name: Entrance(**read_value(history.steps[name])) for name in names}
         return {
             name: one
@@ -189,18 +191,16 @@ class Handlers:
 
     def find_missed(self, sequence: CallSequence, call: str | None = None) -> Entrance | None:
         """Return a handler that the run can't return to before it makes a call, unless that call preceded it."""
-        missed = (
-            one
-            for one in list(self.ahead.values())
-            if self._is_missed(one, sequence) and not self._may_return(one, sequence)
-        )
-        return next((one for one in missed if call is None or not self._precedes(call, one)), None)
-
-    def _precedes(self, call: str, entrance: Entrance) -> bool:
-        earlier = self._steps.history.iter_before(HANDLER + entrance.call)
-        records = (call, FAILED + call, STARTED + call)
-        is_recorded = any(name in records for name in earlier)
-        return is_recorded or self._steps.has_run_before(call)
+        if not self.ahead or (call and self._steps.has_run_before(call)):
+            return None
+        get_position = self._steps.history.get_position
+        position = min(map(get_position, (call, FAILED + call, STARTED + call))) if call else math.inf
+        for name, entrance in list(self.ahead.items()):
+            if position < get_position(name):
+                break
+            if self._is_missed(entrance, sequence) and not self._may_return(entrance, sequence):
+                return entrance
+        return None
 
     def find_inside(self, step: str) -> Entrance | None:
         """Return a handler inside a step, which the run has missed if that step's function has returned."""
@@ -247,12 +247,16 @@ class Handlers:
         related = list(_iter_causes(error, with_contexts=True))
         return [one for one in self._handlers if one.calls and one.errors.select(related)]
 
-    def is_final(self, error: BaseException) -> bool:
-        """Return whether a retry would only raise an exception again, or might not return to its handler."""
+    def is_final(self, error: BaseException, step: str | None = None) -> bool:
+        """Return whether a retry would only raise an exception again, or might not return to its handler.
+
+        Args:
+            step: The call to retry, if not the job. The exception has not left the handlers that made that call.
+        """
         if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
             return False
         is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in _iter_causes(error.__cause__))
-        has_left_unrecorded = not all(handler.has_record for handler in self.list_left(error))
+        has_left_unrecorded = not all(one.has_record or step in one.calls for one in self.list_left(error))
         return is_replaced_timeout or has_left_unrecorded or bool(self.list_failures(error))
 
 

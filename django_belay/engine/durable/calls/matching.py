@@ -21,7 +21,7 @@ from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.suspension import BranchBlocked
-from django_belay.engine.durable.tasks import find_sequence, get_path
+from django_belay.engine.durable.tasks import find_pool_call, find_sequence, get_path
 from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -260,9 +260,8 @@ class Calls:
 
     def _find_thread(self) -> CallSequence | None:
         """Return the sequence of a thread that has the job's ``ctx``, but not its context variables."""
-        caller = find_caller()
-        if caller:
-            return caller[1] if self.sequence is self.root and caller[1].submitted_at else None
+        if find_caller():
+            return find_pool_call(self.root)
         starter = find_starter()
         return starter.sequence if starter and self.root in starter.sequence.chain() else None
 

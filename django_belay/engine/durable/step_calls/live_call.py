@@ -356,7 +356,7 @@ class LiveCall:
             return None
         if not self._policy.allows_retry(error, job, call.outer, self._nested_errors):
             return None
-        if self._calls.handlers.is_final(error):
+        if self._calls.handlers.is_final(error, call.name):
             return None
         if call.definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
             call.key.refuse_if_withheld(f"needed another attempt of step {call.name!r}")

@@ -42,7 +42,7 @@ from django_belay.engine.durable.step_calls.argument_watch import (
     examine_arguments,
     watch_arguments,
 )
-from django_belay.engine.durable.tasks import find_sequence, is_caller
+from django_belay.engine.durable.tasks import find_pool_call, find_sequence, is_caller
 from django_belay.exceptions import StepMismatch
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.reserved import FAILED, SAVED
@@ -329,5 +329,7 @@ class NamedCall:
             }
         else:
             value = {"cancelled_after": round(time.monotonic() - (self._job_run.started or 0), 3)}
-        calls.deferred.add(FAILED + path, self._header, value, error, self._caller)
+        calls.deferred.add(
+            FAILED + path, self._header, value, error, find_pool_call(calls.root) or self._caller
+        )
         calls.numbering.failed_tries[self._name] = self._number
