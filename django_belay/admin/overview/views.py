@@ -102,7 +102,6 @@ def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]
         "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
         "schedules": list(_schedules(request, metrics)),
         "can_view_schedules": has_perm(request, "view_cron"),
-        "schedule_count": len(metrics.schedules),
         **get_cost_context(metrics.now),
         "storage": list(_storage(metrics)),
     }

@@ -483,7 +483,9 @@ def _find_ids(action: Action, filters: Sequence[Mapping[str, Any]], limit: int |
     # An unfinished job is skipped rather than omitted, so that nobody takes an erasure for complete.
     states = {} if isinstance(action, Erase) and limit is None else {"states": sorted(action.states)}
     matches = _find([{**states, **criteria} for criteria in filters], limit=None)
-    return islice((handle.id for handle in matches if not has_continued(handle.job)), limit)
+    # An earlier link's state isn't that of its job, but its input is the job's.
+    has_states = any("states" in criteria for criteria in filters)
+    return islice((one.id for one in matches if not (has_states and has_continued(one.job))), limit)
 
 
 def _add_filters(parser: CommandParser) -> None:

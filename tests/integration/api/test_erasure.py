@@ -618,3 +618,15 @@ def test_a_message_that_another_customers_job_has_raised_too_is_no_obstacle(way)
     relay.enqueue(way, [7, 8])
     work()
     assert "ERROR" not in erase("--tag=customer=7")
+
+
+def test_a_search_erases_a_job_that_has_continued_without_the_value():
+    @job(kind="erasure.pages")
+    def pages(ctx, name: str = ""):
+        if name:
+            ctx.continue_as_new(name="")
+
+    handle = pages.enqueue(SECRET)
+    drain()
+    assert "1 done, 0 skipped" in erase(f"--search=name={SECRET}")
+    assert SECRET not in repr([one.job.input for one in client.list_jobs(kind=handle.job.kind)])
