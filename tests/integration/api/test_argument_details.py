@@ -117,3 +117,11 @@ def test_meta_is_one_object_throughout_a_run():
     note.enqueue(ROW)
     drain()
     assert seen == [{"user": "ann"}]
+
+
+def test_meta_does_not_show_whether_a_serial_job_has_waited():
+    take = define("serial", serial="line")
+    for _ in range(2):
+        take.enqueue(ROW, BERLIN)
+    drain()
+    assert [list(meta) for *_, meta in seen] == [["$serial"]] * 2

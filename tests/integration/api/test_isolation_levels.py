@@ -126,6 +126,21 @@ def test_unrelated_signals_and_messages_commit(level: str) -> None:
     assert [one.payload["payload"] for one in inbox if one.payload["to"] == handles[0].id] == [0, 2, "last"]
 
 
+def test_messages_keep_their_order_with_the_large_ids_of_an_imported_journal() -> None:
+    handle, sequence = plain.enqueue(0), "pg_get_serial_sequence('belay_jobs', 'id')"
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT setval({sequence}, 910000000000000)")
+        try:
+            with atomic_at("SERIALIZABLE"):
+                handle.send("first")
+                handle.send("second")
+        finally:
+            cursor.execute(f"SELECT setval({sequence}, %s)", [handle.id])
+    handle.send("last")
+    inbox = Signal.objects.filter(scope="$inbox").order_by("name")
+    assert [one.payload["payload"] for one in inbox] == ["first", "second", "last"]
+
+
 def test_duplicates_are_found() -> None:
     holder = keyed.enqueue(1)
     kept = describe_kept_key(str(get_kept_name("forever-1", "always")), 777, plain.kind, "succeeded")

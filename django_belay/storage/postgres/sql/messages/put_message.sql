@@ -3,6 +3,7 @@
 -- visible message. Concurrent senders can choose the same number, so the name also contains the message's ID.
 -- The names consist of digits and letters in fixed positions, so that every collation sorts them alike.
 -- A serializable transaction draws a higher one from a sequence instead, because senders that read the inbox would conflict.
+-- The IDs of an imported journal are too large to multiply whole.
 WITH receipt AS (
   INSERT INTO belay_signals (scope, name, payload, inserted_at)
   SELECT '$receipt', %(prefix)s::text || %(id)s::text, '{}', %(now)s::timestamptz
@@ -16,7 +17,7 @@ WITH receipt AS (
 )
 INSERT INTO belay_signals (scope, name, payload, inserted_at)
 SELECT '$inbox',
-       %(prefix)s::text || lpad((CASE WHEN {is_serializable} THEN nextval(pg_get_serial_sequence('belay_jobs', 'id')) * 1000000
+       %(prefix)s::text || lpad((CASE WHEN {is_serializable} THEN mod(nextval(pg_get_serial_sequence('belay_jobs', 'id')), 9000000000000) * 1000000
                                      ELSE COALESCE((SELECT number FROM newest), 0) + 1 END)::text, 19, '0') || ':' || %(id)s::text,
        %(record)s::jsonb, %(now)s::timestamptz
  WHERE NOT %(is_keyed)s::bool OR EXISTS (SELECT FROM receipt)
