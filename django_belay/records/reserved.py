@@ -293,7 +293,7 @@ DEADLINE_KEY = _meta("$deadline", "The job's deadline, and the duration that gav
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
 UNIDENTIFIED_KEY = _meta(
-    "$unidentified", "The keys of `meta` that the identity of a job with a key lacks.", _HIDDEN, _NOT_FORKED
+    "$unidentified", "Whether a job's keys leave out its `$schema`.", _HIDDEN, _NOT_FORKED
 )
 RETRIES_KEY = _meta("$retries", "Whether the call of a `django.tasks` task asks for retries.", _HIDDEN)
 TAGS_KEY = _meta("$tags", "For each name in `TAGS`, the digest of the job's value, or null.", _HIDDEN)

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from django_belay.contract.job import JSON, NewJob
 from django_belay.engine.enqueueing.identity import Identity, is_nobody, names_another
 from django_belay.records.debounce import is_debounced
-from django_belay.records.reserved import SERIAL_KEY, UNIDENTIFIED_KEY
+from django_belay.records.reserved import SERIAL_KEY
 
 
 class KeyReader(Protocol):
@@ -87,7 +87,7 @@ class Holders:
         self._held = set(reader.find_held_keys(own) if own else ())
         self._metas: dict[str, list[JSON]] = {}
         if common:
-            names = {UNIDENTIFIED_KEY, *(name for old in common for name, _ in old.identity)}
+            names = {name for old in common for name, _ in old.identity}
             for key, meta in reader.list_key_holders(sorted(set(map(str, common))), sorted(names)):
                 self._metas.setdefault(key, []).append(meta)
 

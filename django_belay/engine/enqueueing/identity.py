@@ -40,11 +40,7 @@ def get_identity(meta: Mapping[str, JSON], settings: BaseSettings, *, with_schem
     The schema is left out if another item names it, so a project that captures the schema itself has one set of
     keys for a tenant, whichever schema enqueues for it.
     """
-    if (
-        with_schema
-        and not _names_schema(meta, settings)
-        and SCHEMA_KEY not in (meta.get(UNIDENTIFIED_KEY) or ())
-    ):
+    if with_schema and not _names_schema(meta, settings) and not meta.get(UNIDENTIFIED_KEY):
         return _list_items(meta, list_names(settings))
     return _list_items(meta, settings.identity_meta or ())
 
@@ -81,26 +77,24 @@ def _list_items(meta: Mapping[str, JSON], names: Iterable[str]) -> Identity:
     return [[name, meta[name]] for name in sorted(names) if meta.get(name) is not None]
 
 
-def note_missing(
+def note_other_tenant(
     meta: Mapping[str, JSON], captured: Mapping[str, JSON], settings: BaseSettings
 ) -> dict[str, JSON]:
-    """Return what a job with a key adds to its ``meta``, so that it isn't taken for one from before the setting.
+    """Return what a job with a key adds to its ``meta`` if the caller's schema is no part of its identity.
 
-    ``captured`` is what the ``META`` functions returned. If that names the schema and the call names another tenant,
-    the caller's schema is no part of the identity.
+    That is so if ``captured``, which the ``META`` functions returned, names the schema and the call another tenant.
     """
-    missing = [name for name in settings.identity_meta or () if name not in meta]
-    if _names_schema(captured, settings) and not _names_schema(meta, settings):
-        missing.append(SCHEMA_KEY)
-    return {UNIDENTIFIED_KEY: missing} if missing else {}
+    is_for_other = _names_schema(captured, settings) and not _names_schema(meta, settings)
+    return {UNIDENTIFIED_KEY: True} if is_for_other else {}
 
 
 def names_another(meta: JSON, identity: Identity) -> bool:
-    """Return whether a stored job's ``meta`` says that it belongs to another identity, or to none."""
-    if not isinstance(meta, dict):
-        return False
-    known = dict.fromkeys(meta.get(UNIDENTIFIED_KEY) or ()) | meta
-    return any(known.get(name, value) != value for name, value in identity)
+    """Return whether a stored job's ``meta`` says that it belongs to another identity, or to none.
+
+    Only the schema may be missing. Every job has one, unless it is from a time when all schemas shared their keys.
+    """
+    stored = meta if isinstance(meta, dict) else {}
+    return any(stored.get(name) != value for name, value in identity if name in stored or name != SCHEMA_KEY)
 
 
 def qualify(key: str, identity: Identity) -> str:

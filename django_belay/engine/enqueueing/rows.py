@@ -39,7 +39,7 @@ from django_belay.contract.refusals import recurring
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.enqueueing.former_keys import keep_identity, list_versions, with_former
-from django_belay.engine.enqueueing.identity import note_missing
+from django_belay.engine.enqueueing.identity import note_other_tenant
 from django_belay.engine.enqueueing.keys import MAX_KEY_BYTES, CallKeys, Decode, PartitionedInput
 from django_belay.engine.legacy.inputs import CopiedInput
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
@@ -217,7 +217,7 @@ class RowBuilder:
         if budget and covers_descendants(budget):
             meta[SHARED_KEY] = True
         if options.unique or options.debounce or options.serial:
-            meta.update(note_missing(meta, captured, limits))
+            meta.update(note_other_tenant(meta, captured, limits))
         if options.deadline is not None:
             meta = _count_deadline(meta, options, now)
         self._kind, self._meta, self._last_meta = kind, meta, meta

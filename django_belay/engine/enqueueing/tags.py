@@ -18,7 +18,7 @@ from contextlib import suppress
 from django_belay.contract.encryption import Key, decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text
-from django_belay.engine.enqueueing.identity import get_identity, list_names, note_missing
+from django_belay.engine.enqueueing.identity import get_identity, list_names, note_other_tenant
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.records.reserved import IDENTITY_PREFIX
@@ -102,7 +102,7 @@ def get_scope(
 ) -> dict[str, str]:
     """Return an identity as text. Those of ``values`` that name a tenant take precedence over ``meta``."""
     meta = {**meta, **{name: values[name] for name in list_names(settings) if name in values}}
-    identity = get_identity({**meta, **note_missing(meta, captured, settings)}, settings)
+    identity = get_identity({**meta, **note_other_tenant(meta, captured, settings)}, settings)
     return {name: to_text(value) for name, value in identity}
 
 

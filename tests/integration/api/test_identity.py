@@ -115,13 +115,23 @@ def test_earlier_key_holds_unless_its_job_names_another_tenant(options, stored, 
 
 
 @every_key
-@pytest.mark.parametrize(("before", "is_held"), [([], True), (["tenant"], False)])
-def test_job_without_a_tenant_holds_its_key_only_if_it_is_older_than_the_setting(options, before, is_held):
+@pytest.mark.parametrize("before", [[], ["tenant"]])
+def test_job_without_a_tenant_does_not_hold_a_tenants_key(options, before):
+    """Without the name in the setting, the row is like one that 1.5 stored with it."""
     function = define(**options)
     with with_meta(IDENTITY_META=before):
         earlier = get_key({}, function)
     with with_meta(IDENTITY_META=["tenant"]):
-        assert (get_key(NORTH, function) == earlier) == is_held
+        assert get_key(NORTH, function) != earlier
+
+
+def test_job_without_a_tenant_is_not_a_tenants_address():
+    with with_meta(IDENTITY_META=[]):
+        handle = define(unique="key").enqueue()
+    with with_meta(IDENTITY_META=["tenant"]):
+        assert (client.find("key").id, call(NORTH, client.find, "key")) == (handle.id, None)
+        with pytest.raises(NoRecipient):
+            call(NORTH, client.send, "key", "north")
 
 
 @every_key
