@@ -27,6 +27,8 @@ get_frame = sys._getframe
 
 _set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
 _THREAD_CONTEXT = vars(ThreadPoolExecutor)["prepare_context"]
+#: From a function that neither tests nor error trackers replace.
+_LOGGING_FILE = logging.getLevelNamesMapping.__code__.co_filename
 
 #: The class of the result of ``NamedTemporaryFile()``.
 TemporaryFileWrapper = tempfile._TemporaryFileWrapper
@@ -117,9 +119,18 @@ def wrap_everywhere(paths: Iterable[str], wrap: Callable[[str, Any], Any]) -> No
 
 def is_importing() -> bool:
     """Return whether the calling job is importing a module."""
-    frame: FrameType | None = get_frame(1)
+    return _is_called_from("<frozen importlib._bootstrap>")
+
+
+def is_logging() -> bool:
+    """Return whether the calling job is logging a record, so that the caller is a handler or part of one."""
+    return _is_called_from(_LOGGING_FILE)
+
+
+def _is_called_from(filename: str) -> bool:
+    frame: FrameType | None = get_frame(2)
     while frame and frame.f_globals.get("__name__") != "django_belay.engine.execution.runner":
-        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+        if frame.f_code.co_filename == filename:
             return True
         frame = frame.f_back
     return False

@@ -2,6 +2,8 @@
 
 ``enqueue()``, ``signal()`` and ``send()`` work in any code. Inside a job they must also skip the calls that an
 earlier run made, because a resumed job runs its function from the start. ``_api/`` does that through this module.
+
+The calls of a log handler are skipped in the same way, but are never a divergence, because a record has its time.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from django_belay._compat.cpython import is_logging
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.engine.caller.current import current_job_run, is_outside_steps
 from django_belay.engine.caller.sequences import current_sequence
@@ -22,7 +25,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import is_handling_interrupt
 from django_belay.engine.durable.short_calls import enqueues, foreign_tasks
 from django_belay.engine.durable.tasks import find_sequence
-from django_belay.engine.durable.waits.messages import send_once
+from django_belay.engine.durable.waits.messages import begin_uncompared, send_once
 from django_belay.storage.base import Inserted
 
 T = TypeVar("T")
@@ -65,7 +68,7 @@ class RunningJob:
             identities: The data that identifies the call, followed by any former versions of that data.
         """
         names = [f"{verb}-{fingerprint(identity)[:12]}" for identity in identities]
-        return send_once(self._job_run, description, names, send, skip)
+        return send_once(self._job_run, description, names, send, skip, is_compared=not is_logging())
 
     def send_task_once(
         self,
@@ -101,8 +104,11 @@ class EnqueueCall:
         # Each recorded result is [job ID, state, whether it was a duplicate, workflow ID].
         self._names, self._recorded = effects.find_any(enqueues.list_identities(job_run, jobs, random_id))
         self._saved_data = _get_saved_data(job_run)
-        self._remember = effects.begin(
-            self._names[0], is_send=True, saved=self._saved_data, kind=jobs[0].kind
+        self._is_compared = not is_logging()
+        self._remember = (
+            effects.begin(self._names[0], is_send=True, saved=self._saved_data, kind=jobs[0].kind)
+            if self._is_compared
+            else begin_uncompared(job_run, self._names[0])
         )
 
     @property
@@ -147,6 +153,8 @@ class EnqueueCall:
 
     def check_new(self, *, in_transaction: bool) -> None:
         """Report this call, which has no record, if an earlier run did something else here."""
+        if not self._is_compared:
+            return
         # A read-only replay has a transaction of its own, which explains nothing about earlier runs.
         is_replay, hooks = self._job_run.steps.is_read_only, self._job_run.services.hooks
         in_own_transaction = hooks.is_replay_in_block() if is_replay else in_transaction
@@ -186,8 +194,9 @@ def note_data_to_save(instance: Any, update_fields: Collection[str] | None, valu
     """Note the field values of a model that the job is about to save outside its steps."""
     job_run = current_job_run.get()
     assert job_run is not None
-    calls_so_far = job_run.calls.begun if job_run.has_calls else 0
-    job_run.saved = calls_so_far, values
+    if not is_logging():
+        calls_so_far = job_run.calls.begun if job_run.has_calls else 0
+        job_run.saved = calls_so_far, values
     state = job_run.calls.arguments if job_run.has_calls else None
     if state and state.given and instance._state in state.followed:
         state.given.prepare_save(state.followed[instance._state], update_fields)
@@ -215,7 +224,7 @@ def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] |
         argument_changes.note_save(instance, update_fields)
         if followed:
             followed.note_save(instance, update_fields)
-    elif created and not job_run.run.is_first:
+    elif created and not job_run.run.is_first and not is_logging():
         list_transactions = job_run.services.hooks.watch_transactions
         # In a transaction, the row may be new after all: an earlier run may have rolled it back.
         if list_transactions and not list_transactions():

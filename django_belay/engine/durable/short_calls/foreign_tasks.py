@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from django_belay._compat.cpython import is_logging
 from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.arguments.fingerprints import describe
 from django_belay.engine.durable.calls.identities import list_digests
@@ -31,6 +32,8 @@ def send_once[T](
     decode: Callable[[str | None], T],
 ) -> T:
     """Return the handle from ``send``, or the one that an earlier run got. A read-only replay may have none."""
+    if is_logging():  # A log handler's task is not the job's call.
+        return decode(None) if job_run.steps.is_read_only else send()
     effects = enqueues.get_effects(job_run)
     if effects is None:
         return send()

@@ -136,12 +136,19 @@ def reply(job_run: DurableRun, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
+def begin_uncompared(job_run: DurableRun, call: str) -> Callable[..., None]:
+    """Like ``SideEffects.begin()``, for a call that may differ in each run. Replayed code adds no further records."""
+    return (lambda *_: None) if job_run.steps.history.is_replaying() else job_run.effects.begin(call)
+
+
 def send_once[T](
     job_run: DurableRun,
     description: str,
     contents: list[str],
     send: Callable[[str], T],
     skip: Callable[[str], T],
+    *,
+    is_compared: bool,
 ) -> T:
     """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key.
 
@@ -152,14 +159,16 @@ def send_once[T](
     job_run.calls.check_replaced()
     effects, watch = job_run.effects, job_run.services.hooks.watch_transactions
     [call, *_], found = effects.find_any(contents)
-    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call, is_send=True), True
+    key, effects.has_keys = effects.last_snooze + call, True
+    remember = effects.begin(call, is_send=True) if is_compared else begin_uncompared(job_run, call)
     if found and found[0]:
         raise NoRecipient(found[0])
     if found:
         return skip(key)
     transactions = watch() if watch else ()
     in_transaction = bool(transactions) or job_run.services.hooks.is_replay_in_block()
-    effects.check_new(description, in_transaction=in_transaction)
+    if is_compared:
+        effects.check_new(description, in_transaction=in_transaction)
     if job_run.steps.is_read_only:
         return skip(key)
     try:
