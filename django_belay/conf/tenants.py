@@ -72,7 +72,12 @@ def run_in_schema(context: Any, call_next: CallNext) -> Any:
     with use_schema(None):
         if schema is not None:
             connection: Any = connections[get_alias()]
-            connection.set_tenant(_load_tenant(schema))
+            was_connected = connection.connection is not None
+            tenant = _load_tenant(schema)
+            # In a worker, a job that makes no queries must not count against JOB_CONNECTIONS.
+            if not was_connected and hasattr(connection, "_belay_binding"):
+                connection._belay_binding.release()
+            connection.set_tenant(tenant)
         return call_next(context)
 
 

@@ -107,6 +107,27 @@ def test_job_fails_if_its_tenant_is_gone(project, removal):
     assert "cannot run in its schema 'north'" in job["errors"][0]
 
 
+def test_looking_up_the_tenant_does_not_keep_a_connection(project):
+    jobs = """
+    import asyncio
+
+    everyone = asyncio.Barrier(3)
+
+    @job(max_attempts=1)
+    async def meet():
+        await asyncio.wait_for(everyone.wait(), 10)
+        await sync_to_async(note_schema)("met")
+    """
+    tenant_site.create(project, JOBS + jobs, JOB_CONNECTIONS=1)
+    project.python("""
+        for schema in "north", "south", "north":
+            with schema_context(schema):
+                meet.enqueue()
+    """)
+    project.work()
+    assert sorted(project.notes()) == ["met north", "met north", "met south"]
+
+
 @both_storages
 def test_keys_are_per_schema_unless_they_are_shared(project):
     tenant_site.create(project, JOBS)

@@ -143,7 +143,7 @@ class Binding:
         return False
 
     def release(self) -> None:
-        """Prepare the connection for the next job."""
+        """Prepare the connection for the next job. A job that goes on to make a query gets one again."""
         if self.was_interrupted:  # It may be in a transaction that Django does not know of.
             self.connection.close()
         self.run, self.was_interrupted, self._recovered = None, False, []
