@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 
 from django.core import checks
@@ -12,7 +13,7 @@ from django_belay.registry import JobDefinition
 
 
 def check_decorators(job: JobDefinition) -> Iterator[checks.CheckMessage]:
-    """Report a job whose name in its module was bound, after ``@job`` ran, to anything but a job function."""
+    """Report a job whose name in its module was bound, after ``@job`` ran, to code that workers don't run."""
     if type(job.codec) not in (InputCodec, ModelInputCodec):  # It is a task of django.tasks.
         return
     function = job.function
@@ -20,6 +21,8 @@ def check_decorators(job: JobDefinition) -> Iterator[checks.CheckMessage]:
     if (
         named is None or named is job.earlier_object or type(named) is JobFunction
     ):  # A proxy passes isinstance().
+        return
+    if inspect.unwrap(function, stop=lambda layer: layer is named) is named:
         return
     yield checks.Error(
         f"{function.__module__}.{function.__qualname__} has a decorator above @job, which workers would skip "

@@ -22,6 +22,14 @@ def proxy(function):
 
 def register(function):
     return function
+
+def background(function):
+    function.delay = job(function).enqueue
+    return function
+
+def background_in_block(function):
+    function.delay = job(atomic(function)).enqueue
+    return function
 """
 
 
@@ -33,6 +41,10 @@ def register(function):
         ("@proxy\n@job\ndef close(): ...", True),
         ("def close(): ...\nclose = atomic(job(close))", True),
         ("def close(): ...\nrun, close = close, proxy(close)\nlater = job(run)", False),
+        ("@atomic\n@background\ndef close(): ...", True),
+        ("@background\ndef close(): ...", False),
+        ("@background\n@atomic\ndef close(): ...", False),
+        ("@background_in_block\ndef close(): ...", False),
         ("@job\n@atomic\ndef close(): ...", False),
         ("@register\n@job\ndef close(): ...", False),
         ("def close(): ...\nlater = job(close)", False),
