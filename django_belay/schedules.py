@@ -42,7 +42,13 @@ from django_belay.db import storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.clock import Clock
 from django_belay.engine.enqueueing.identity import is_undecided, require_decision
-from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit, track_first_runs
+from django_belay.engine.supervisor.scheduler import (
+    Scheduler,
+    date_edit,
+    merge_entries,
+    record_edit,
+    track_first_runs,
+)
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
@@ -98,7 +104,7 @@ class Schedule:
         options: Overrides of the job's options, such as ``queue``.
         origin: Whether the schedule is defined in the settings, in a stored row, or in both. A pause
             does not change it.
-        updated_at: When the stored row last changed, or ``None`` if there is no row.
+        updated_at: When the stored row last changed, or ``None`` without one. It can be earlier if a run was due.
         last_slot: The latest slot that a worker has handled, even if a unique key prevented its job.
         last_run: The slot of the last job that the schedule enqueued, or the time of a later ``run_now()``.
         next_run: The next slot, or ``None`` if the schedule is paused or invalid.
@@ -196,10 +202,15 @@ def put(
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
     row = _build_row(name, expression, kind, input, timezone, schema, catch_up, paused, options)
-    existing = _Schedules.read().rows.get(name)
+    entries = _Schedules.read()
+    existing, before = entries.rows.get(name), entries.merged.get(name)
     if existing is None or _comparable(existing) != _comparable(row):
-        track_first_runs(_storage(), _now())  # The first worker may start after the schedule's first slot.
-        _storage().put_cron(row, now=_now())
+        storage, now = _storage(), _now()
+        track_first_runs(storage, now)  # The first worker may start after the schedule's first slot.
+        if before is not None and not isinstance(before, HostedSchedule):  # Its framework fires its slots.
+            after = merge_entries(entries.settings, [row])[name]
+            row = replace(row, updated_at=date_edit(storage, before, after, now))
+        storage.put_cron(row, now=now)
     return get(name)
 
 

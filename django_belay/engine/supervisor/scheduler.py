@@ -396,15 +396,41 @@ def find_missed_slots(
     """
     record, missed = _read_timings(storage), {}
     for entry, last in entries:
-        timing, since = (record.entries if record else {}).get(entry.name, (None, None))
-        if timing != _timing(entry):  # No scheduler has recorded this timing, so the last slot must fit it.
-            since = last if last is not None and _has_slot(entry, last) else None
-        if since is None and entry.updated_at is None:
-            continue
-        slot, _ = get_timetable(entry.expression, entry.timezone).around(until)
-        if slot is not None and all(at is None or slot > at for at in (since, last, entry.updated_at)):
-            missed[entry.name] = slot
+        if gap := _find_gap(entry, record, last, until):
+            _, missed[entry.name] = gap
     return missed
+
+
+def date_edit(storage: Storage, before: CronRow, after: CronRow, now: datetime) -> datetime:
+    """Return the ``updated_at`` of an edited schedule.
+
+    No slot before that time fires, so an edit that keeps the timing is dated before any slots that are still due.
+    """
+    if before.paused or _timing(before) != _timing(after):
+        return now
+    last = storage.last_cron_slots().get(before.name)
+    if last is None and isinstance(
+        before, ForeignCronRow
+    ):  # Its SDK may have fired a slot, and pruned the job.
+        return now
+    with suppress(InvalidCron):
+        if gap := _find_gap(before, _read_timings(storage), last, now):
+            return gap[0]
+    return now
+
+
+def _find_gap(
+    entry: CronRow, record: _Timings | None, last: datetime | None, until: datetime
+) -> tuple[datetime, datetime] | None:
+    """If a schedule has slots to fire, return the time after which they begin, and the latest up to ``until``."""
+    timing, since = (record.entries if record else {}).get(entry.name, (None, None))
+    if timing != _timing(entry):  # No scheduler has recorded this timing, so the last slot must fit it.
+        since = last if last is not None and _has_slot(entry, last) else None
+    if since is None and entry.updated_at is None:
+        return None
+    start = max(filter(None, (since, last, entry.updated_at)))
+    slot, _ = get_timetable(entry.expression, entry.timezone).around(until)
+    return (start, slot) if slot is not None and slot > start else None
 
 
 def _timing(entry: CronRow) -> JSON:

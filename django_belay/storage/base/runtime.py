@@ -88,7 +88,8 @@ class RuntimeStorage(Protocol):
     def resume_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
         """Remove the pause that applies to all nodes, or the pause of the given node."""
 
-    def put_cron(self, cron: CronRow, *, now: datetime) -> None: ...
+    def put_cron(self, cron: CronRow, *, now: datetime) -> None:
+        """Create or replace a schedule. Its ``updated_at`` defaults to ``now``."""
 
     def delete_cron(self, name: str) -> bool: ...
 

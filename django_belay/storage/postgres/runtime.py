@@ -74,7 +74,8 @@ class RuntimeMixin(LineMixin):
 
     def put_cron(self, cron: CronRow, *, now: datetime) -> None:
         params = {**to_params(cron), "input": json_text(cron.input), "opts": json_text(cron.opts)}
-        self.session.run("put_cron", {**params, "foreign": isinstance(cron, ForeignCronRow), "now": now})
+        params |= {"foreign": isinstance(cron, ForeignCronRow), "now": cron.updated_at or now}
+        self.session.run("put_cron", params)
 
     def delete_cron(self, name: str) -> bool:
         return bool(self.session.run("delete_cron", {"name": name}))

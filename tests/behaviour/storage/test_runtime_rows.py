@@ -118,6 +118,11 @@ def test_create_replace_and_delete_schedule(store: Storage, clock: SimClock) -> 
     store.put_cron(CRON, now=clock.now())
     assert store.list_crons() == [replace(CRON, updated_at=clock.now())]
 
+    [dated] = store.list_crons()
+    clock.advance(60)
+    store.put_cron(dated, now=clock.now())
+    assert store.list_crons() == [dated]
+
 
 def test_timezone_and_catch_up_are_stored_in_extension_table(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]

@@ -360,6 +360,46 @@ def test_unchanged_put_does_not_skip_due_run(clock: SimClock) -> None:
     assert sorted(fired.name for fired in scheduler.fire_due()) == ["pair", "secret"]
 
 
+def fire_after_restart() -> list[datetime]:
+    return [fired.slot for fired in schedules.make_scheduler(storage_for_client().storage).fire_due()]
+
+
+@pytest.mark.parametrize("origin", ["new row", "row", "settings"])
+@pytest.mark.parametrize(
+    ("edit", "slots"),
+    [
+        ({"input": {"value": 2}}, 1),
+        ({"timezone": "UTC"}, 1),
+        ({"catch_up": "latest", "queue": "mail"}, 1),
+        ({"expression": "0,30 * * * *"}, 0),
+        ({"timezone": "Asia/Kolkata"}, 0),
+    ],
+)
+def test_put_during_downtime_skips_missed_run_only_if_the_times_change(
+    clock: SimClock, origin: str, edit: dict[str, Any], slots: int
+) -> None:
+    schedule = {"expression": "0 * * * *", "kind": ECHO, "input": {"value": 1}}
+    with settings_with(CRONS={"digest": schedule} if origin == "settings" else {}):
+        if origin != "settings":
+            schedules.put("digest", **schedule)
+        if origin != "new row":
+            start_scheduler()
+            clock.set(minute(13, 0))
+            assert fire_after_restart() == [minute(13, 0)]
+        clock.set(minute(14, 40))
+        schedules.put("digest", **schedule | edit)
+        assert fire_after_restart() == [minute(14, 0)] * slots
+
+
+def test_put_does_not_bring_back_run_of_a_pause(clock: SimClock) -> None:
+    schedules.put("digest", "@hourly", ECHO, {"value": 1}, paused=True)
+    clock.set(minute(13, 10))
+    schedules.resume("digest")
+    clock.advance(60)
+    assert schedules.put("digest", "@hourly", ECHO, {"value": 2}).updated_at == clock.now()
+    assert fire_after_restart() == []
+
+
 def test_put_reencrypts_after_key_rotation() -> None:
     schedules.put("secret", "@daily", jobs.secret, {"token": "t0ken"})
     with settings_with(ENCRYPTION_KEYS=[NEW_KEY, KEY]):

@@ -67,7 +67,7 @@ class RuntimeOperations(Operations):
     def put_cron(self, txn: Transaction, cron: CronRow, *, now: datetime) -> None:
         """Create or replace a schedule."""
         row = {column: getattr(cron, column) for column in _CRON_COLUMNS}
-        txn.put("crons", cron.name, {**row, "updated_at": txn.now_ms})
+        txn.put("crons", cron.name, {**row, "updated_at": floor_ms(cron.updated_at or now)})
 
     @atomic("delete_cron")
     def delete_cron(self, txn: Transaction, name: str) -> bool:
