@@ -104,7 +104,8 @@ class Schedule:
         options: Overrides of the job's options, such as ``queue``.
         origin: Whether the schedule is defined in the settings, in a stored row, or in both. A pause
             does not change it.
-        updated_at: When the stored row last changed, or ``None`` without one. It can be earlier if a run was due.
+        updated_at: When the stored row last changed, or ``None`` if there is no row. An edit that keeps the
+            schedule's timing is dated before any run that is still due.
         last_slot: The latest slot that a worker has handled, even if a unique key prevented its job.
         last_run: The slot of the last job that the schedule enqueued, or the time of a later ``run_now()``.
         next_run: The next slot, or ``None`` if the schedule is paused or invalid.

@@ -66,7 +66,7 @@ def merge_tags(origins: Iterable[Tags]) -> Tags:
 
 
 def layer_tags(base: Tags, *layers: Tags) -> Tags:
-    """Return the names of ``base``, and for each name the value from the last layer that has one."""
+    """Return ``base``, overridden by each layer's values in turn. Parts are kept only if a tag has several values."""
     tags = dict(base)
     for layer in layers:
         tags |= select_values(layer) | {name: None for name in layer if name.startswith(TAG_PART)}

@@ -849,7 +849,7 @@ PROTECTIONS: Final = (
     Protection(
         "tenants: a job enters its schema",
         "conf/tenants.py",
-        "connection.set_tenant(_load_tenant(schema))",
+        "connection.set_tenant(tenant)",
         "pass",
         "tests/projects/test_tenants.py::test_recorded_enqueue_belongs_to_its_schema",
     ),
@@ -872,7 +872,7 @@ PROTECTIONS: Final = (
         "engine/enqueueing/former_keys.py",
         "not names_another(meta, old.identity)",
         "True",
-        "tests/integration/api/test_identity.py::test_earlier_key_holds_unless_its_job_names_another_tenant",
+        "tests/integration/api/test_identity.py::test_earlier_key_holds_only_for_the_tenant_in_its_meta",
     ),
     Protection(
         "identity: a call is not merged into another tenant's job",
@@ -996,7 +996,7 @@ PROTECTIONS: Final = (
     Protection(
         "a handled failure of ctx.step() is recorded",
         "engine/durable/step_calls/named_steps.py",
-        "calls.deferred.add(FAILED + path, self._header, value, error, self._caller)",
+        "calls.deferred.add(FAILED + path, self._header, value, error, observer)",
         "pass",
         "tests/integration/api/test_named_steps.py::test_handled_failure_is_raised_again[collect-whole]",
     ),

@@ -52,7 +52,7 @@ class JobContext:
     @property
     def meta(self) -> JSON:
         """The free-form data the job was enqueued with."""
-        # Keep the copy, to which middleware may add. Its sources are set after the receivers of job_started have run.
+        # Reuse the copy, because middleware may add to it. Its sources can change after job_started is sent.
         stored, with_budgets = self.job.meta, self._job_run.sees_budgets
         if self._meta is None or self._meta[0] is not stored or self._meta[1] != with_budgets:
             self._meta = stored, with_budgets, get_own_meta(stored, with_budgets=with_budgets)

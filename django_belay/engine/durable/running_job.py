@@ -3,7 +3,8 @@
 ``enqueue()``, ``signal()`` and ``send()`` work in any code. Inside a job they must also skip the calls that an
 earlier run made, because a resumed job runs its function from the start. ``_api/`` does that through this module.
 
-The calls of a log handler are skipped in the same way, but are never a divergence, because a record has its time.
+A log handler's calls are never a divergence, because a log line usually contains the time. An equal enqueue, signal or
+message is still skipped, but a Celery task is sent in every run.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import is_handling_interrupt
 from django_belay.engine.durable.short_calls import enqueues, foreign_tasks
 from django_belay.engine.durable.tasks import find_sequence
-from django_belay.engine.durable.waits.messages import begin_uncompared, send_once
+from django_belay.engine.durable.waits.messages import send_once
 from django_belay.storage.base import Inserted
 
 T = TypeVar("T")
@@ -68,7 +69,7 @@ class RunningJob:
             identities: The data that identifies the call, followed by any former versions of that data.
         """
         names = [f"{verb}-{fingerprint(identity)[:12]}" for identity in identities]
-        return send_once(self._job_run, description, names, send, skip, is_compared=not is_logging())
+        return send_once(self._job_run, description, names, send, skip)
 
     def send_task_once(
         self,
@@ -104,11 +105,8 @@ class EnqueueCall:
         # Each recorded result is [job ID, state, whether it was a duplicate, workflow ID].
         self._names, self._recorded = effects.find_any(enqueues.list_identities(job_run, jobs, random_id))
         self._saved_data = _get_saved_data(job_run)
-        self._is_compared = not is_logging()
-        self._remember = (
-            effects.begin(self._names[0], is_send=True, saved=self._saved_data, kind=jobs[0].kind)
-            if self._is_compared
-            else begin_uncompared(job_run, self._names[0])
+        self._remember = effects.begin(
+            self._names[0], is_send=True, saved=self._saved_data, kind=jobs[0].kind
         )
 
     @property
@@ -153,7 +151,7 @@ class EnqueueCall:
 
     def check_new(self, *, in_transaction: bool) -> None:
         """Report this call, which has no record, if an earlier run did something else here."""
-        if not self._is_compared:
+        if is_logging():
             return
         # A read-only replay has a transaction of its own, which explains nothing about earlier runs.
         is_replay, hooks = self._job_run.steps.is_read_only, self._job_run.services.hooks

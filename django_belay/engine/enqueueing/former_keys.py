@@ -92,7 +92,7 @@ class Holders:
                 self._metas.setdefault(key, []).append(meta)
 
     def choose(self, key: Any) -> Any:
-        """Return the key to use: a former one if it is held by a job that doesn't name another identity.
+        """Return the key to use: a former one if it is held by a job that has the caller's identity.
 
         A call without an identity has the key that all calls once had. Its former keys start with a spare one, for
         when a tenant's job holds that key, and then repeat the key itself.

@@ -82,7 +82,7 @@ def note_other_tenant(
 ) -> dict[str, JSON]:
     """Return what a job with a key adds to its ``meta`` if the caller's schema is no part of its identity.
 
-    That is so if ``captured``, which the ``META`` functions returned, names the schema and the call another tenant.
+    That is so if the ``META`` functions returned the schema as the tenant (``captured``), but the call names another.
     """
     is_for_other = _names_schema(captured, settings) and not _names_schema(meta, settings)
     return {UNIDENTIFIED_KEY: True} if is_for_other else {}
@@ -91,7 +91,7 @@ def note_other_tenant(
 def names_another(meta: JSON, identity: Identity) -> bool:
     """Return whether a stored job's ``meta`` says that it belongs to another identity, or to none.
 
-    Only the schema may be missing. Every job has one, unless it is from a time when all schemas shared their keys.
+    A job without ``$schema`` matches every schema, because it was stored when all schemas shared their keys.
     """
     stored = meta if isinstance(meta, dict) else {}
     return any(stored.get(name) != value for name, value in identity if name in stored or name != SCHEMA_KEY)

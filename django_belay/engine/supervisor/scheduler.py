@@ -409,9 +409,8 @@ def date_edit(storage: Storage, before: CronRow, after: CronRow, now: datetime) 
     if before.paused or _timing(before) != _timing(after):
         return now
     last = storage.last_cron_slots().get(before.name)
-    if last is None and isinstance(
-        before, ForeignCronRow
-    ):  # Its SDK may have fired a slot, and pruned the job.
+    # Another SDK may have fired a slot and pruned its job.
+    if last is None and isinstance(before, ForeignCronRow):
         return now
     with suppress(InvalidCron):
         if gap := _find_gap(before, _read_timings(storage), last, now):
@@ -422,7 +421,7 @@ def date_edit(storage: Storage, before: CronRow, after: CronRow, now: datetime) 
 def _find_gap(
     entry: CronRow, record: _Timings | None, last: datetime | None, until: datetime
 ) -> tuple[datetime, datetime] | None:
-    """If a schedule has slots to fire, return the time after which they begin, and the latest up to ``until``."""
+    """Return the time after which a schedule's slots are unfired and its latest slot up to ``until``, if one is due."""
     timing, since = (record.entries if record else {}).get(entry.name, (None, None))
     if timing != _timing(entry):  # No scheduler has recorded this timing, so the last slot must fit it.
         since = last if last is not None and _has_slot(entry, last) else None

@@ -483,7 +483,7 @@ def _find_ids(action: Action, filters: Sequence[Mapping[str, Any]], limit: int |
     # An unfinished job is skipped rather than omitted, so that nobody takes an erasure for complete.
     states = {} if isinstance(action, Erase) and limit is None else {"states": sorted(action.states)}
     matches = _find([{**states, **criteria} for criteria in filters], limit=None)
-    # An earlier link's state isn't that of its job, but its input is the job's.
+    # A link that has continued is always "succeeded", so only a filter by state must leave it out.
     has_states = any("states" in criteria for criteria in filters)
     return islice((one.id for one in matches if not (has_states and has_continued(one.job))), limit)
 

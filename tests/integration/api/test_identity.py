@@ -106,7 +106,7 @@ def test_job_is_refused_a_key_but_not_the_ones_that_it_gets_by_default(start):
 
 @every_key
 @pytest.mark.parametrize(("stored", "held_for"), [(NORTH, [True, False]), ({"tenant": None}, [False, False])])
-def test_earlier_key_holds_unless_its_job_names_another_tenant(options, stored, held_for):
+def test_earlier_key_holds_only_for_the_tenant_in_its_meta(options, stored, held_for):
     function = define(**options)
     with with_meta(IDENTITY_META=[]):
         earlier = get_key(stored, function)
@@ -117,7 +117,7 @@ def test_earlier_key_holds_unless_its_job_names_another_tenant(options, stored, 
 @every_key
 @pytest.mark.parametrize("before", [[], ["tenant"]])
 def test_job_without_a_tenant_does_not_hold_a_tenants_key(options, before):
-    """Without the name in the setting, the row is like one that 1.5 stored with it."""
+    """With before=[], the row matches one that 1.5 stored for a job without a tenant."""
     function = define(**options)
     with with_meta(IDENTITY_META=before):
         earlier = get_key({}, function)

@@ -64,6 +64,7 @@ def test_text_may_differ_in_each_run(handle_with, send):
     assert not client.replay(handle.id).divergences
     assert len(client.list_jobs()) == jobs
     assert (finish(handle), done.count("own")) == ("succeeded", 1)
+    assert next(times) > 2  # The handler ran in several runs.
 
 
 def test_equal_enqueue_is_not_repeated(handle_with):

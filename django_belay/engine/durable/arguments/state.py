@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from functools import cached_property
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -28,6 +27,7 @@ class ArgumentState:
         followed: The new model instances that steps have received, by their ``_state``.
         given: The values that the job has given to their fields, once there is such an instance.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
+        job_changes: What the job's own code has done to the containers that it passes to replayed calls.
         undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         lock: Held to create ``given`` or to add to ``lost_changes``.
     """
@@ -36,17 +36,13 @@ class ArgumentState:
         self.followed: WeakKeyDictionary[object, Followed] = WeakKeyDictionary()
         self.given: GivenValues | None = None
         self.lost_changes: dict[int, LostChange] = {}
+        self.job_changes = JobChanges()
         self.skipped_streams = SkippedStreams()
         self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, tuple[Any, Any]]] = {}
         self.lock = threading.Lock()
-
-    @cached_property
-    def job_changes(self) -> JobChanges:
-        """What the job's own code has done to the containers that replayed calls share with it."""
-        return JobChanges()
 
     def close(self) -> None:
         """Release the job's objects."""
         self.lost_changes.clear()
         self.undoable.clear()
-        vars(self).pop("job_changes", None)
+        self.job_changes.followed.clear()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
+from django_belay._compat.cpython import is_logging
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope
 from django_belay.engine.caller.sequences import CallSequence
@@ -204,6 +205,10 @@ class SideEffects:
     ) -> Callable[..., None]:
         """Start a call that no earlier run has recorded, and return a function to call with its results."""
         calls, sequence = self._calls, find_sequence(self._calls.sequence)
+        if is_send and is_logging():  # A log handler's call may differ in each run, so it isn't compared.
+            if calls.history.is_replaying():
+                return lambda *_: None
+            is_send, saved, kind = False, None, None
 
         def remember(results: Sequence[JSON], error: Exception | None = None) -> None:
             with self._lock:

@@ -329,7 +329,6 @@ class NamedCall:
             }
         else:
             value = {"cancelled_after": round(time.monotonic() - (self._job_run.started or 0), 3)}
-        calls.deferred.add(
-            FAILED + path, self._header, value, error, find_pool_call(calls.root) or self._caller
-        )
+        observer = find_pool_call(calls.root) or self._caller
+        calls.deferred.add(FAILED + path, self._header, value, error, observer)
         calls.numbering.failed_tries[self._name] = self._number

@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 from threading import Event
 
+from django_belay._compat.cpython import is_logging
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Signal
 from django_belay.contract.key_order import in_jsonb_order
@@ -136,19 +137,12 @@ def reply(job_run: DurableRun, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-def begin_uncompared(job_run: DurableRun, call: str) -> Callable[..., None]:
-    """Like ``SideEffects.begin()``, for a call that may differ in each run. Replayed code adds no further records."""
-    return (lambda *_: None) if job_run.steps.history.is_replaying() else job_run.effects.begin(call)
-
-
 def send_once[T](
     job_run: DurableRun,
     description: str,
     contents: list[str],
     send: Callable[[str], T],
     skip: Callable[[str], T],
-    *,
-    is_compared: bool,
 ) -> T:
     """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key.
 
@@ -159,15 +153,14 @@ def send_once[T](
     job_run.calls.check_replaced()
     effects, watch = job_run.effects, job_run.services.hooks.watch_transactions
     [call, *_], found = effects.find_any(contents)
-    key, effects.has_keys = effects.last_snooze + call, True
-    remember = effects.begin(call, is_send=True) if is_compared else begin_uncompared(job_run, call)
+    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call, is_send=True), True
     if found and found[0]:
         raise NoRecipient(found[0])
     if found:
         return skip(key)
     transactions = watch() if watch else ()
     in_transaction = bool(transactions) or job_run.services.hooks.is_replay_in_block()
-    if is_compared:
+    if not is_logging():
         effects.check_new(description, in_transaction=in_transaction)
     if job_run.steps.is_read_only:
         return skip(key)

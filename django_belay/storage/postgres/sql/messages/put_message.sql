@@ -3,7 +3,7 @@
 -- visible message. Concurrent senders can choose the same number, so the name also contains the message's ID.
 -- The names consist of digits and letters in fixed positions, so that every collation sorts them alike.
 -- A serializable transaction draws a higher one from a sequence instead, because senders that read the inbox would conflict.
--- The IDs of an imported journal are too large to multiply whole.
+-- mod() prevents an overflow once an imported journal has moved the sequence to 15 digits.
 WITH receipt AS (
   INSERT INTO belay_signals (scope, name, payload, inserted_at)
   SELECT '$receipt', %(prefix)s::text || %(id)s::text, '{}', %(now)s::timestamptz
