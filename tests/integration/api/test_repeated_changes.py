@@ -213,6 +213,31 @@ def test_replay_keeps_what_the_job_did_while_its_steps_ran(name):
     assert seen == [seen[0]] * 2
 
 
+def test_concurrent_steps_overwrite_what_the_job_set_before_each_call():
+    seen = []
+
+    @step
+    async def complete(name, status, running):
+        await asyncio.sleep(0.01)
+        status[name] = "done"
+        running.remove(name)
+
+    async def main(ctx):
+        status, running = {}, set()
+
+        async def work(name):
+            status[name] = "running"
+            running.add(name)
+            await complete(name, status, running)
+
+        await asyncio.gather(*map(work, "abcd"))
+        seen.append((status, running))
+        await ctx.sleep("pause", 1)
+
+    assert finish(start(main)) == "succeeded"
+    assert seen == [(dict.fromkeys("abcd", "done"), set())] * 2
+
+
 def test_concurrent_steps_and_the_job_may_each_change_their_own_items():
     seen = []
 

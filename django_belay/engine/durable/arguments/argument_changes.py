@@ -47,6 +47,7 @@ from django_belay.utils.boundary import Real
 SCALARS = frozenset(
     [str, int, float, bool, bytes, Decimal, UUID, Real.date, Real.datetime, time, timedelta, type(None)]
 )
+JSON_SCALARS = (str, int, float, bool, type(None))
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
 _DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)
 
@@ -331,6 +332,17 @@ def is_python_object(value: object) -> bool:
 def is_lazy_attribute(value: object, name: str) -> bool:
     """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
     return hasattr(getattr(type(value), name, None), "__get__")
+
+
+def is_same_item(first: Any, second: Any) -> bool:
+    """Return whether an item is unchanged. Unlike ``==``, this tells ``1`` from ``1.0`` and runs no project code."""
+    if first is second:
+        return True
+    if type(first) is not type(second):
+        return False
+    if type(first) in SCALARS:
+        return bool(first == second) and (type(first) in JSON_SCALARS or repr(first) == repr(second))
+    return is_model(first) and first.pk is not None and first.pk == second.pk
 
 
 def _is_same(first: object, second: object) -> bool:

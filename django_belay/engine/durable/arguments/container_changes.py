@@ -23,19 +23,20 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.lazy import is_lazy
 from django_belay.engine.durable.arguments.argument_changes import (
+    JSON_SCALARS,
     SCALARS,
     Argument,
     Snapshot,
     is_array,
+    is_same_item,
     read_items,
 )
-from django_belay.engine.durable.arguments.fingerprints import fingerprint, is_model
+from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.arguments.job_changes import JobChanges
 from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.records.value_types import describe_types, restore_types
 
 _NEW: Final = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict, StableSet, StableFrozenSet)}
-_JSON_SCALARS: Final = (str, int, float, bool, type(None))
 
 
 class Unrepeatable(Exception):
@@ -56,20 +57,9 @@ def _index_snapshots(arguments: Mapping[str, Argument]) -> dict[int, Snapshot]:
     return {id(snapshot.value): snapshot for snapshot in snapshots if not is_array(snapshot.value)}
 
 
-def _is_same(first: Any, second: Any) -> bool:
-    """Return whether an item is unchanged. Unlike ``==``, this tells ``1`` from ``1.0`` and runs no project code."""
-    if first is second:
-        return True
-    if type(first) is not type(second):
-        return False
-    if type(first) in SCALARS:
-        return bool(first == second) and (type(first) in _JSON_SCALARS or repr(first) == repr(second))
-    return is_model(first) and first.pk is not None and first.pk == second.pk
-
-
 def _count_common(first: list[Any], second: list[Any]) -> int:
     pairs = enumerate(zip(first, second, strict=False))
-    return next((index for index, pair in pairs if not _is_same(*pair)), min(len(first), len(second)))
+    return next((index for index, pair in pairs if not is_same_item(*pair)), min(len(first), len(second)))
 
 
 def _has_change(now: list[Any], before: list[Any], after: list[Any]) -> bool:
@@ -95,7 +85,7 @@ class Recorder:
         for key, snapshot in self._snapshots.items():
             now, before = read_items(snapshot.value) or {}, snapshot.contents
             if list(now) != list(before) or not all(
-                map(_is_same, now.values(), before.values(), strict=False)
+                map(is_same_item, now.values(), before.values(), strict=False)
             ):
                 made = len(self._made)
                 try:
@@ -151,7 +141,7 @@ class Recorder:
             if key not in keys:
                 break
             stayed.add(key)
-        changed = [key for key in now if key not in stayed or not _is_same(now[key], before[key])]
+        changed = [key for key in now if key not in stayed or not is_same_item(now[key], before[key])]
         if kind == "fields":
             return [[[name, self._encode(now[name])] for name in changed]]
         pairs = [
@@ -163,7 +153,7 @@ class Recorder:
     def _encode(self, item: Any) -> Any:
         cls = type(item)
         # A choice or a translation is equal to its text. Another subclass, such as SafeString, may act differently.
-        if cls in _JSON_SCALARS or (issubclass(cls, Enum) and issubclass(cls, str | int)):
+        if cls in JSON_SCALARS or (issubclass(cls, Enum) and issubclass(cls, str | int)):
             return item
         if id(item) in self._places:
             return ["at", self._locate(item)]
@@ -208,9 +198,7 @@ class Patcher:
         return None
 
     def _list_changed_by_job(self, snapshot: Snapshot) -> set[Any]:
-        return (
-            self._job_changes.list_since(snapshot, self._began_at, _is_same) if self._job_changes else set()
-        )
+        return self._job_changes.list_since(snapshot, self._began_at) if self._job_changes else set()
 
     def _find(self, path: list[Any]) -> object:
         item = self._arguments[path[0]].value

@@ -12,22 +12,27 @@ when it gets to the record. A patch therefore leaves alone each item that the jo
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from django_belay.engine.durable.arguments.argument_changes import Snapshot, read_items
+from django_belay.engine.durable.arguments.argument_changes import Snapshot, is_same_item, read_items
 
 
 @dataclass
 class _Followed:
-    """A container, its items after its latest patch, and when the job last changed each of them."""
+    """A container, and its items after its latest patch.
+
+    Attributes:
+        patched: The keys whose values are from a patch.
+        changed_after: For each key, the time of the patch after which the job has last changed it.
+    """
 
     container: object
     items: dict[Any, Any]
-    seen_at: int
-    changed_at: dict[Any, int] = field(default_factory=dict)
+    patched_at: int = -1
+    patched: set[Any] = field(default_factory=set)
+    changed_after: dict[Any, int] = field(default_factory=dict)
 
 
 class JobChanges:
@@ -37,22 +42,27 @@ class JobChanges:
         self.clock = count()
         self.followed: dict[int, _Followed] = {}
 
-    def list_since(self, snapshot: Snapshot, began_at: int, is_same: Callable[[Any, Any], bool]) -> set[Any]:
+    def list_since(self, snapshot: Snapshot, began_at: int) -> set[Any]:
         """Return the keys, fields or members that the job has changed since the call that took a snapshot."""
-        container = snapshot.value
-        at_call = _by_key(container, snapshot.contents)
-        followed = self.followed.setdefault(id(container), _Followed(container, at_call, began_at))
-        states = [(at_call, began_at)] if followed.seen_at < began_at else []
-        for items, time in (*states, (_read(container), next(self.clock))):
-            before, followed.items, followed.seen_at = followed.items, items, time
-            for key in before.keys() | items.keys():
-                if not (key in before and key in items and is_same(before[key], items[key])):
-                    followed.changed_at[key] = time
-        return {key for key, time in followed.changed_at.items() if time > began_at}
+        container, now = snapshot.value, _read(snapshot.value)
+        followed = self.followed.setdefault(id(container), _Followed(container, now))
+        for key in _list_changed(followed.items, now):
+            followed.changed_after[key] = followed.patched_at
+            followed.patched.discard(key)
+        followed.items = now
+        # The job may have changed an item and changed it back, which only the patches in between can have seen.
+        seen = {key for key, time in followed.changed_after.items() if time > began_at}
+        return seen | (_list_changed(_by_key(container, snapshot.contents), now) - followed.patched)
 
     def note_patched(self, container: object) -> None:
         if followed := self.followed.get(id(container)):
-            followed.items = _read(container)
+            before, followed.items, followed.patched_at = followed.items, _read(container), next(self.clock)
+            followed.patched |= _list_changed(before, followed.items)
+
+
+def _list_changed(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
+    differing = {key for key in before.keys() & after.keys() if not is_same_item(before[key], after[key])}
+    return differing | (before.keys() ^ after.keys())
 
 
 def _read(container: object) -> dict[Any, Any]:
