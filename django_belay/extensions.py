@@ -81,7 +81,11 @@ class Extension(ABC):
 
     @abstractmethod
     def find_inherited_tags(self, storage: Storage, job: Job, pending: Mapping[int, Tags]) -> Tags:
-        """Return the tags that a stored task gets from other tasks. ``pending`` overrides stored tags."""
+        """Return the tags of the tasks whose results a stored task was given. ``pending`` overrides stored tags."""
+
+    @abstractmethod
+    def add_held_tags(self, job: Job, tags: Tags) -> Tags:
+        """Return a stored task's tags, with those of the other calls whose arguments it holds."""
 
     @abstractmethod
     def on_tagged(self, storage: Storage, job: Job, tags: Tags) -> None:

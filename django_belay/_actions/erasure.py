@@ -32,7 +32,7 @@ from django_belay.records.cleanup import NEEDED
 from django_belay.records.compensations import has_work_to_undo
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import has_continued
-from django_belay.records.reserved import SEVERAL_TAGS
+from django_belay.records.reserved import LATER_TAG, SEVERAL_TAGS
 from django_belay.records.tags import get_tags, has_part, has_tags
 from django_belay.records.tenancy import get_schema
 from django_belay.registry import registry
@@ -155,6 +155,10 @@ class TagErasure:
             below = (one for one in descendants[job.id] if not is_terminal(one.state))
             if job.id in shared:
                 spared[job.id] = Risk("other_tags").reason
+            elif job.id not in self._awaited and any(
+                LATER_TAG + name in get_tags(job.meta) for name in self._tags
+            ):
+                spared[job.id] = "only a later call in its message has the tags, and others may follow it"
             elif job.parent_id and not (parent and self._is_selected(parent)):
                 spared[job.id] = f"its parent, job {job.parent_id}, is outside the selection"
             elif other := next((one for one in below if not self._is_selected(one)), None):

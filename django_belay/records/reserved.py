@@ -347,6 +347,9 @@ _value("$<type>", "An approval form's value that JSON has no type for, such as `
 _value("celery", "An event that records the progress of a Celery task's attempt.")
 SEVERAL_TAGS = _value("$several", "In `$tags`, the value of a tag that has several.")
 TAG_PART = _value("$part:<digest>", "In `$tags`, a name that gives one of those values.")
+LATER_TAG = _value(
+    "$later:<name>", "In `$tags`, says that a Celery task has that tag only from a later call in its message."
+)
 UNREADABLE_MARKER = _value("$unreadable", "A value that the journal's index could not copy.")
 
 # The queues that are only named in notifications.

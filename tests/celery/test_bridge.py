@@ -468,6 +468,39 @@ def test_a_task_has_the_tags_of_the_later_calls_in_its_message(project, is_tagge
     assert json.loads(call(project, code)) == [shared]
 
 
+@pytest.mark.release
+@both_storages
+@pytest.mark.parametrize("is_tagged_later", [False, True])
+def test_tags_of_later_calls_reach_no_other_call(project, is_tagged_later):
+    settings = """
+        import os
+        BELAY["TAGS"] = [] if os.path.exists(os.path.join(os.path.dirname(__file__), "no-tags")) else ["customer"]
+    """
+    create(project, MAILING_TASKS, settings=settings)
+    if is_tagged_later:
+        project.write("no-tags", "")
+    call(
+        project,
+        """
+        chain(start.s(), group(mail.s(7, "letter 7"), start.s("shared 1")))()
+        chord([start.s()], group(mail.s(7, "letter 7"), start.s("shared 2")))()
+        start.apply_async(link_error="shop.tasks.start")
+        """,
+    )
+    project.start_worker()
+    project.until(lambda: all(job["state"] == "succeeded" for job in project.jobs()))
+    call(project, 'chain(start.s().set(countdown=3600), mail.s(7, "letter 7"))()')
+    if is_tagged_later:
+        (project.path / "no-tags").unlink()
+        project.manage("belay_jobs", "tag")
+
+    process = project.manage("belay_jobs", "erase", "--tag=customer=7", check=False)
+    assert "remains: only a later call in its message has the tags" in process.stdout
+    assert [len(find_text(project, text)) for text in ("letter 7", "shared 1", "shared 2")] == [1, 1, 1]
+    project.manage("belay_jobs", "erase", "--tag=customer=7", "--cancel-all")
+    assert find_text(project, "letter 7") == []
+
+
 @both_storages
 def test_retry_is_an_attempt_of_the_same_job(project):
     tasks = """

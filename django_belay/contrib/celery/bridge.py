@@ -40,12 +40,12 @@ from django_belay.contrib.celery.routing import (
     get_concurrency,
     is_bridged,
 )
-from django_belay.contrib.celery.tags import derive_later_tags, find_given_tags, note_header
+from django_belay.contrib.celery.tags import add_later_tags, find_given_tags, note_header
 from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
 from django_belay.extensions import Extension, WorkerState
 from django_belay.inputs.tasks import TaskCodec
-from django_belay.records.tags import Tags, get_tags, layer_tags
+from django_belay.records.tags import Tags, get_tags
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.base.reads import iter_jobs, read_jobs
@@ -124,11 +124,13 @@ class Bridge(Extension):
         return unique_key(task_id)
 
     def find_inherited_tags(self, storage: Storage, job: Job, pending: Mapping[int, Tags]) -> Tags:
-        given = None
         for sender in read_jobs(storage, job.input.get("sent_by", [])[:1]):
             tags = pending.get(sender.id) or get_tags(sender.meta)
-            given = find_given_tags(storage, job.kind, self._read_request(sender), tags)
-        return layer_tags(derive_later_tags(self._read_request(job), job.meta), given or {})
+            return find_given_tags(storage, job.kind, self._read_request(sender), tags) or {}
+        return {}
+
+    def add_held_tags(self, job: Job, tags: Tags) -> Tags:
+        return add_later_tags(tags, self._read_request(job), job.meta)
 
     def on_tagged(self, storage: Storage, job: Job, tags: Tags) -> None:
         note_header(storage, self._read_request(job), tags, conf.clock().now())

@@ -64,7 +64,9 @@ def iter_later_calls(request: Mapping[str, Any]) -> Iterator[tuple[str, dict[str
 
 def _iter_calls(signatures: Iterable[Any], given: list[Any] | None) -> Iterator[tuple[str, dict[str, Any]]]:
     """Celery puts ``given`` before a signature's arguments. For an error callback, their number is not known."""
-    for signature in filter(None, signatures):
+    for signature in signatures:
+        if not isinstance(signature, Mapping):  # A callback may be only a name.
+            continue
         args: list[Any] | None = list(signature.get("args") or ())
         if not signature.get("immutable"):
             args = None if given is None else [*given, *(args or ())]

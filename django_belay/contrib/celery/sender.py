@@ -29,7 +29,7 @@ from django_belay.contrib.celery.current import (
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
-from django_belay.contrib.celery.tags import derive_later_tags, find_given_tags
+from django_belay.contrib.celery.tags import add_later_tags, find_given_tags
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
@@ -37,7 +37,7 @@ from django_belay.engine.contexts.sync_context import get_job_run
 from django_belay.engine.run import expect_result
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.records.reserved import TAGS_KEY
-from django_belay.records.tags import get_tags, inherit_tags, layer_tags
+from django_belay.records.tags import get_tags, inherit_tags
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Inserted
 from django_belay.utils.log import get_logger
@@ -133,8 +133,7 @@ class JobProducer:
             given = with_storage(lambda storage: find_given_tags(storage, job.kind, sender, tags))
             if given is not None:
                 job.meta = inherit_tags(job.meta, {TAGS_KEY: given})
-        if later := derive_later_tags(request, job.meta):
-            job.meta = {**job.meta, TAGS_KEY: layer_tags(get_tags(job.meta), later, get_tags(job.meta))}
+        job.meta = {**job.meta, TAGS_KEY: add_later_tags(get_tags(job.meta), request, job.meta)}
 
 
 @lru_cache(maxsize=256)

@@ -18,7 +18,8 @@ from django_belay.contract.json_value import json_text
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.canvas import CHORD_UNLOCK, iter_later_calls, list_first_tasks
 from django_belay.engine.enqueueing.tags import Tagger
-from django_belay.records.tags import Tags, merge_tags
+from django_belay.records.reserved import LATER_TAG
+from django_belay.records.tags import Tags, layer_tags, merge_tags, select_values
 from django_belay.registry import registry
 from django_belay.storage.base import Storage
 
@@ -28,23 +29,32 @@ _TAGS: Final = "tags:"
 def note_header(storage: Storage, request: Mapping[str, Any], tags: Tags, now: datetime) -> None:
     """Store a task's tags for the body of its chord, if it has one. Equal tags share a signal."""
     if tags and request.get("chord") and request.get("group"):
+        tags = _without_later(tags)
         name = _TAGS + hashlib.sha256(json_text(sorted(tags.items())).encode()).hexdigest()[:32]
         storage.write_signal(unique_key(request["group"]), name, tags, now=now)
 
 
-def derive_later_tags(request: Mapping[str, Any], meta: Mapping[str, JSON]) -> Tags:
-    """Return the values that the rest of a task's chain, its chord's body and its callbacks have as arguments."""
-    return merge_tags(
+def add_later_tags(tags: Tags, request: Mapping[str, Any], meta: Mapping[str, JSON]) -> Tags:
+    """Return a task's tags, with the values that they lack from the calls whose arguments its message holds."""
+    later = merge_tags(
         Tagger(registry.find(name), meta, conf.get(), own_meta={}).derive(call)
         for name, call in iter_later_calls(request)
     )
+    marks: Tags = {LATER_TAG + name: None for name in select_values(later) if not tags.get(name)}
+    return layer_tags(tags | marks, later, tags) if marks else tags
+
+
+def _without_later(tags: Tags) -> Tags:
+    """Return what a task passes on. The values of some later calls say nothing about the others."""
+    kept = {name: one for name, one in tags.items() if not name.startswith(LATER_TAG)}
+    return layer_tags({name: None if LATER_TAG + name in tags else one for name, one in kept.items()})
 
 
 def find_given_tags(storage: Storage, name: str, request: Mapping[str, Any], tags: Tags) -> Tags | None:
     """Return what a task inherits, given its sender's request and tags, or ``None`` if it is given no result."""
     following = [*(request.get("chain") or ())[-1:], *(request.get("callbacks") or ())]
     if any(one["task"] == name for one in list_first_tasks(following)):
-        return tags
+        return _without_later(tags)
     is_unlock = request.get("task") == CHORD_UNLOCK
     group_id, body = request["args"][:2] if is_unlock else (request.get("group"), request.get("chord"))
     if not (group_id and body):
