@@ -621,7 +621,7 @@ def test_a_message_that_another_customers_job_has_raised_too_is_no_obstacle(way)
 
 
 def test_a_search_erases_a_job_that_has_continued_without_the_value():
-    @job(kind="erasure.pages")
+    @job(kind="erasure.forgetful")
     def pages(ctx, name: str = ""):
         if name:
             ctx.continue_as_new(name="")
