@@ -88,8 +88,8 @@ class Projection:
             if path is not None and files.CAN_UNLINK_OPEN_DATABASE:
                 _remove(path)
             self._directory = path and os.path.dirname(path)
-            self._close = weakref.finalize(self, stack.pop_all().close)
-            self._close.atexit = False
+            self._close = stack.pop_all().close  # Calling a finalizer does nothing while Python exits.
+            weakref.finalize(self, self._close).atexit = False
 
     def close(self) -> None:
         if os.getpid() == self._process_id:  # A forked child may have inherited the lock while it was held.
