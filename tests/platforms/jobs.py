@@ -78,20 +78,20 @@ def child(n: int) -> int:
 
 def use_context(ctx, commit: bool) -> list[int]:
     """Make every kind of storage call in a transaction. The waits park the job, which rolls it back."""
+    ctx.spawn("first", child, {"n": 1})  # A spawn is refused in a transaction.
+    ctx.spawn_many("rest", child, [{"n": 2}, {"n": 3}])
     with suppress(RollBack), transaction.atomic():
         connection.cursor().execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         record_effect(ctx.id, "row", ctx.attempt)
         ctx.step("outer", ctx.emit, "outer", cost=Cost(tokens=1))
         with suppress(RollBack), transaction.atomic():
             ctx.step("inner", ctx.emit, "inner", cost=Cost(tokens=10))
-            ctx.spawn("first", child, {"n": 1})
             raise RollBack
         ctx.step("debit", ctx.debit, 5, resource="units")
         with suppress(SignalTimeout):
             ctx.wait_signal("absent", timeout=0)
         ctx.clear_signal("absent")
         assert not approvals.request("Continue?", timeout=0).approved
-        ctx.spawn_many("rest", child, [{"n": 2}, {"n": 3}])
         results = ctx.wait_children()
         if not commit:
             raise RollBack

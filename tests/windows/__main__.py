@@ -79,6 +79,8 @@ def install_python() -> None:
             "conda-forge",
             f"python={VERSION}",
         )
+    # Wine 8 aborts a program that calls CopyFile2(). Without it, shutil copies the file itself.
+    (PYTHON / "Lib" / "sitecustomize.py").write_text("import _winapi\ndel _winapi.CopyFile2\n")
 
 
 def install_packages() -> Path:

@@ -249,7 +249,7 @@ def test_projects_tests_roll_back_and_leave_no_files(project, tmp_path):
         """,
     )
     assert "Ran 2 tests" in project.manage("test")
-    assert os.listdir(tmp_path) == []
+    assert list(tmp_path.rglob("*")) == []
 
 
 @only_wine

@@ -251,7 +251,7 @@ def test_only_the_deployment_check_warns(project):
 
 
 def test_strict_deployment_check_fails_only_for_a_journal(project, database):
-    project.create(JOBS, migrate=False)
+    project.create(JOBS, migrate=False, ALERTS=False)
     code = 1 if database == "sqlite" else 0
     assert "belay.W044" in project.manage(
         "check", "--deploy", "--tag=belay", "--fail-level=WARNING", code=code
