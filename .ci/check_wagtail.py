@@ -27,6 +27,8 @@ WAGTAIL = "wagtail>=8.1,<8.2"
 SETTINGS = """
 INSTALLED_APPS += ["django_belay"]
 TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}
+# As the manual recommends for Wagtail.
+TASKS["default"]["OPTIONS"] = {"give_up_on": ["django.core.exceptions.ObjectDoesNotExist"]}
 """
 # The options that belay.W015 recommends.
 SQLITE = {"OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 30}}
