@@ -157,7 +157,8 @@ def test_duplicates_are_found() -> None:
 
 
 def test_former_key_is_found() -> None:
-    holder = keyed.enqueue(1)
+    with override_belay(META=[f"{__name__}.capture"], IDENTITY_META=[]):
+        holder = keyed.enqueue(1)
     with override_belay(META=[f"{__name__}.capture"], IDENTITY_META=["tenant"]), atomic_at("SERIALIZABLE"):
         assert keyed.enqueue(1).id == holder.id
 
