@@ -63,6 +63,7 @@ class IdentifiedCall:
             header.effects,
             header.instances,
             header.changes,
+            header.changed_in,
             header.has_read_key,
         )
 
