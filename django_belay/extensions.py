@@ -84,7 +84,7 @@ class Extension(ABC):
         """Return the tags of the tasks whose results a stored task was given. ``pending`` overrides stored tags."""
 
     @abstractmethod
-    def add_held_tags(self, job: Job, tags: Tags) -> Tags:
+    def add_later_tags(self, job: Job, tags: Tags) -> Tags:
         """Return a stored task's tags, with those of the other calls whose arguments it holds."""
 
     @abstractmethod

@@ -66,7 +66,9 @@ def tag_stored_jobs(*, is_plan: bool = False, progress: Callable[[int, int], Non
             if is_untagged(tags, names, key_ids):
                 failed.add(job.id)
             else:
-                known[job.id] = tags = extension.add_held_tags(job, tags) if extension else tags
+                if extension:
+                    tags = extension.add_later_tags(job, tags)
+                known[job.id] = tags
                 changes.append((job.id, tags))
                 if extension and not is_plan:
                     extension.on_tagged(storage, job, tags)

@@ -20,8 +20,8 @@ from .search import published_version
 
 State = IndexVersion.State
 
-#: On PostgreSQL, an atomic step is recorded in the same transaction as its model changes. The journal can't
-#: join that transaction, so a crash may repeat a step. The steps below are idempotent for that reason.
+#: On PostgreSQL, an atomic step is recorded in the same transaction as its model changes. On the journal,
+#: this example leaves that off, so a crash may repeat a step. The steps below are idempotent for that reason.
 ATOMIC = bool(settings.DATABASE_URL)
 
 

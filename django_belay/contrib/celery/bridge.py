@@ -129,7 +129,7 @@ class Bridge(Extension):
             return find_given_tags(storage, job.kind, self._read_request(sender), tags) or {}
         return {}
 
-    def add_held_tags(self, job: Job, tags: Tags) -> Tags:
+    def add_later_tags(self, job: Job, tags: Tags) -> Tags:
         return add_later_tags(tags, self._read_request(job), job.meta)
 
     def on_tagged(self, storage: Storage, job: Job, tags: Tags) -> None:

@@ -35,7 +35,7 @@ def note_header(storage: Storage, request: Mapping[str, Any], tags: Tags, now: d
 
 
 def add_later_tags(tags: Tags, request: Mapping[str, Any], meta: Mapping[str, JSON]) -> Tags:
-    """Return a task's tags, with the values that they lack from the calls whose arguments its message holds."""
+    """Return a task's tags, with any missing value taken from the later calls in its message."""
     later = merge_tags(
         Tagger(registry.find(name), meta, conf.get(), own_meta={}).derive(call)
         for name, call in iter_later_calls(request)
@@ -45,7 +45,7 @@ def add_later_tags(tags: Tags, request: Mapping[str, Any], meta: Mapping[str, JS
 
 
 def _without_later(tags: Tags) -> Tags:
-    """Return what a task passes on. The values of some later calls say nothing about the others."""
+    """Return the tags that other tasks inherit. A value from one later call may not apply to another."""
     kept = {name: one for name, one in tags.items() if not name.startswith(LATER_TAG)}
     return layer_tags({name: None if LATER_TAG + name in tags else one for name, one in kept.items()})
 

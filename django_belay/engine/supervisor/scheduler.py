@@ -421,7 +421,7 @@ def date_edit(storage: Storage, before: CronRow, after: CronRow, now: datetime) 
 def _find_gap(
     entry: CronRow, record: _Timings | None, last: datetime | None, until: datetime
 ) -> tuple[datetime, datetime] | None:
-    """Return the time after which a schedule's slots are unfired and its latest slot up to ``until``, if one is due."""
+    """If a slot is due by ``until``, return the time after which no slot has fired, and the latest due slot."""
     timing, since = (record.entries if record else {}).get(entry.name, (None, None))
     if timing != _timing(entry):  # No scheduler has recorded this timing, so the last slot must fit it.
         since = last if last is not None and _has_slot(entry, last) else None

@@ -25,7 +25,7 @@ class _Followed:
 
     Attributes:
         patched: The keys whose values are from a patch.
-        changed_after: For each key, the time of the patch after which the job has last changed it.
+        changed_after: For each key, the time of the last patch before the job's latest change to it.
     """
 
     container: object

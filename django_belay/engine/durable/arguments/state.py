@@ -28,7 +28,7 @@ class ArgumentState:
         given: The values that the job has given to their fields, once there is such an instance.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         job_changes: What the job's own code has done to the containers that it passes to replayed calls.
-        patch_durations: The seconds that each concurrent call with a patch took, until it queues for its outcome.
+        patch_durations: The seconds that each concurrent call with a patch took. The coordinator removes each entry.
         undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         lock: Held to create ``given`` or to add to ``lost_changes``.
     """

@@ -27,7 +27,7 @@ For example, where ``fetch()`` is a step that sleeps and returns its first argum
 A job with a single task has nothing to order, so its calls are never blocked (see ``is_alone()``). Otherwise the
 coordinator has a task of its own, ``_serve()``, which repeats ``_advance()``. Start reading there. ``activity`` tells
 it what the job's tasks are doing, ``polling`` finds the next wait to end, ``timeouts`` orders asyncio's timeouts, and
-``pace`` holds back the outcomes that change a step's arguments.
+``pace`` delays outcomes until the tasks have repeated their changes to a step's arguments.
 """
 
 from __future__ import annotations
@@ -356,7 +356,7 @@ class Coordinator:
         self._waiting.pop(call, None)
         if call.record is not None:
             self._open_records[call.record] += 1
-            duration_s = call.parents and self._calls.arguments.patch_durations.pop(call.parents[-1], None)
+            duration_s = self._calls.arguments.patch_durations.pop(call.parents[-1], 0) if call.parents else 0
             if duration_s and (record := self._calls.history.steps.get(call.record)):
                 self._pace.note_call(record, duration_s)
         if position is None:

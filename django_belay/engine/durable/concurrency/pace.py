@@ -28,11 +28,11 @@ class Pace:
     def __init__(self, activity: JobActivity) -> None:
         self._activity = activity
         self._background_until = monotonic() + BACKGROUND_GRACE_S
-        # The timestamp of the last record with a patch whose call the replay has made.
+        # When the first run recorded the latest of the patched calls that the replay has made.
         self._last_patch = 0.0
         # The latest timestamp that the replay has reached, and the monotonic time at which it did.
         self._reached = self._reached_at = 0.0
-        # What the tasks awaited when none of them was working. Proving that again for each outcome would be slow.
+        # The futures that the tasks awaited when all were last idle. Checking the tasks for each outcome would be slow.
         self._idle: WeakSet[asyncio.Future[object]] = WeakSet()
 
     def note_call(self, record: Step, duration_s: float) -> None:

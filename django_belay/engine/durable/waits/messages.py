@@ -153,7 +153,9 @@ def send_once[T](
     job_run.calls.check_replaced()
     effects, watch = job_run.effects, job_run.services.hooks.watch_transactions
     [call, *_], found = effects.find_any(contents)
-    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call, is_send=True), True
+    key = effects.last_snooze + call
+    remember = effects.begin(call, is_send=True)
+    effects.has_keys = True
     if found and found[0]:
         raise NoRecipient(found[0])
     if found:

@@ -88,7 +88,7 @@ class Projection:
             if path is not None and files.CAN_UNLINK_OPEN_DATABASE:
                 _remove(path)
             self._directory = path and os.path.dirname(path)
-            self._close = stack.pop_all().close  # Calling a finalizer does nothing while Python exits.
+            self._close = stack.pop_all().close  # Not the finalizer, which does nothing while Python exits.
             weakref.finalize(self, self._close).atexit = False
 
     def close(self) -> None:
