@@ -149,7 +149,7 @@ def withdrawn_in_block(reference):
 
 
 def wait(reference):
-    current_context().wait_signal("packed")
+    current_context().wait_signal("packed", newer=False)
     return []
 
 
@@ -174,7 +174,7 @@ async def awithdrawn(reference):
 async def alocked(reference):
     try:
         works = await ahold(reference)
-        await current_async_context().wait_signal("packed")
+        await current_async_context().wait_signal("packed", newer=False)
         return works
     finally:
         await sync_to_async(unlock)()
