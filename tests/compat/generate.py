@@ -35,15 +35,18 @@ CLOCK = """
             return datetime.now(UTC) + timedelta(seconds=float(os.environ["CLOCK_SHIFT"]))
 """
 # belay_sweeper does nothing while its clock differs from the server's.
-RECLAIM = """
+SWEEP = """
     from django_belay import conf, db
     from django_belay.engine.services import Services
     from django_belay.engine.supervisor.sweeper import Sweeper
     from django_belay.registry import registry
     storage, options = db.storage_for_worker(), conf.worker_options()
-    assert Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options)).reconcile()
+    sweeper = Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options))
+    {}
     storage.close()
 """
+RECLAIM = SWEEP.format("assert sweeper.reconcile()")
+PRUNE = SWEEP.format("sweeper.pruner.begin(conf.clock().now(), is_standby=False); sweeper.pruner.prune()")
 DESCRIBE = "import django, json; django.setup(); from tests.compat import {}; print(json.dumps({}()))"
 ENQUEUE = """
     sleeping.enqueue()
@@ -126,6 +129,20 @@ ENQUEUE = """
         dough.enqueue({"barley": 1, "rye": 2}, continues)
     taste.enqueue()
     schedules.put("oven", "0 * * * *", preheat)
+
+    from zoneinfo import ZoneInfo
+    from library.jobs import *
+    for function in (slip, card, confidential, restock, inquire, accepted, sender):
+        function.enqueue()
+    for name, deadline in (("missed", 0.001), ("overdue", "1d"), ("in time", "1d"), ("open", "10000d")):
+        loan.using(unique=f"library {name}", deadline=deadline).enqueue(name, reader=8 if name == "open" else 7)
+    for function in (receipt, stamped):
+        function.enqueue(reader=7)
+    for number in (1, 2):
+        serve.enqueue(number)
+        handled.using(unique=f"library handled {number}").enqueue(recurs=number == 1)
+    request.enqueue(1)
+    catalog.enqueue(datetime(2025, 2, 1, tzinfo=ZoneInfo("Europe/Oslo")))
 """
 ENQUEUE_OUTBOX_TARGETS = """
     from depot.jobs import *
@@ -202,8 +219,10 @@ INTERVENE = """
     assert client.find("hotel rescheduled").reschedule(timedelta(hours=1)).done
     stored["hotel.restored"].signal("weigh")
     stored["clinic.visit"].signal("results", version())
-    for name in ("unfrozen", "overhaul", "outsource"):  # They fail again.
+    for name in ("unfrozen", "outsource"):  # They fail again.
         assert client.unfreeze(client.find(f"garage {name}").id).done
+    assert client.find("garage overhaul").retry().done  # So does this one, whose handler has called a step.
+    assert stored["library.accepted"].accept_divergence()
     assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
     for _ in range(2):
         recount.enqueue()
@@ -223,14 +242,18 @@ INTERVENE_WITHOUT_WORKER = """
     assert client.find("bank late").retry().done
     client.find("hotel late").fork("reserve#3", replace=True)
     assert client.list_jobs(kind="hotel.resumed")[0].retry(after_compensations=True).done
+    client.find("library in time").signal("returned", version())
+    from library.jobs import request
+    assert request.enqueue(2).state == "held"
 """
 #: Records that the jobs must leave.
 RECORDS = """
     $abort:call:@undo: $abort:withdrawn:@undo: $cleanup:replaced $cleanup:resumed: $sharing:fork: $sharing:follows:
     $sharing:waited $sharing:unheld $stopped $saved: $throttled: $rate_line $pause: $free_retry $retrying
     $sharing:blocked: $step_errors $rescheduled $log $rate_due $sharing:key: $mismatch:
-    $sharing:unfrozen: $sharing:retried: $forced:accident: $again: $cleanup:held:accident: $sharing:raised:
-    $sharing:rules:
+    $sharing:unfrozen: $sharing:retried: $forced:rerun: $again: $cleanup:held:accident: $sharing:rules:
+    $sharing:handler: $sharing:race: $sharing:callback: $sharing:accepted: $failed:ask$try2 $last_run $kept_key $next:
+    $deadline $tags $retention $serial_hold $order $zones
 """
 # Only Tay creates these schedules, so no command writes their records.
 ADD_TAY_SCHEDULE = """
@@ -282,6 +305,7 @@ def leave_unfinished(project: Project, source: Path) -> None:
     assert project.python("import django_belay; print(django_belay.__file__)").startswith(str(source))
     set_clock(project, WRITTEN_AT)
     project.manage("migrate")
+    project.manage("belay_jobs", "tag")  # Builds the indexes.
     project.python(ENQUEUE)
     if project.storage == "journal":
         project.python(ENQUEUE_OUTBOX_TARGETS)
@@ -293,6 +317,7 @@ def leave_unfinished(project: Project, source: Path) -> None:
     scenario.work_on(project, "clinic")
     scenario.work_on(project, "bakery")
     project.python(INTERVENE)
+    project.python(PRUNE)
     scenario.work_on(project, "clinic", "changed")
     for _ in range(3):  # An unfrozen parent, its child, and the parent again.
         project.manage("belay_worker", "--once")
@@ -334,7 +359,7 @@ def write_outbox(project: Project, url: str, target: Path) -> None:
 def write_postgres(project: Project, url: str, target: Path) -> None:
     dump = dump_database(url)
     (target / "postgres.sql").write_text(dump)
-    missing = [name for name in RECORDS.split() if f"'{name}" not in dump]
+    missing = [name for name in RECORDS.split() if f"'{name}" not in dump and f'"{name}"' not in dump]
     assert not missing, missing
     # Running jobs cannot be exported: reclaim the expired lease first.
     set_clock(project, WRITTEN_AT + timedelta(minutes=40))

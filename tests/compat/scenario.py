@@ -27,6 +27,8 @@ SINCE_1_3 = [release for release in SINCE_1_2 if release.name != "31126db6"]
 SINCE_1_4 = [release for release in SINCE_1_3 if release.name != "8b0a6482"]
 #: The releases that freeze a job after a handler's step, and state run rules, as the app ``bakery`` needs.
 SINCE_1_5 = [release for release in SINCE_1_4 if release.name != "b09babb7"]
+#: The releases that have deadlines, tags and the other features that the app ``library`` uses.
+SINCE_2_0 = [release for release in SINCE_1_5 if release.name not in ("86cb3b69", "c87bd52d")]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -854,6 +856,158 @@ BAKERY_JOBS = """
         ctx.wait_signal("ready")
         return [first, ctx.job.cron_name, ctx.job.cron_slot.hour]
 """
+LIBRARY_SETTINGS = """
+    INSTALLED_APPS += ["library"]
+    BELAY["QUEUES"]["library"] = 30
+    BELAY["TAGS"] = ["reader"]
+"""
+# Each call of a step's function leaves the note "lent LABEL".
+LIBRARY_JOBS = """
+    import asyncio
+    from datetime import datetime
+    from decimal import Decimal
+    from functools import partial
+    from uuid import UUID
+    import django_belay
+    from django.db import transaction
+    from django_belay import Serial, Unique, step
+    from depot.jobs import with_nap
+    from shop.jobs import note, version
+    from studio.jobs import app
+
+    job = partial(django_belay.job, queue="library")
+
+    def work(label):
+        note(f"lent {label}")
+        return version()
+
+    def ask(label: str) -> str:
+        if work(label) == "old":
+            raise ConnectionError(f"no answer about {label}")
+        return version()
+
+    @step
+    def release(label: str, result: str) -> None:
+        work(f"release {label} {result}")
+
+    @step(undo=release)
+    def reserve(label: str) -> str:
+        return work(f"reserve {label}")
+
+    @job
+    def complain(job_id: int, error: str):
+        return error
+
+    @job(deadline="1d", on_failure=complain)
+    def loan(ctx, name: str, reader: int):
+        return [reserve(name), ctx.wait_signal("returned")]
+
+    @job(unique=Unique("atlas", replace=True))
+    def request(ctx, edition: int):
+        reserved = reserve(f"edition {edition}")
+        if edition == 1:
+            ctx.wait_signal("collected")
+        return reserved
+
+    @job(serial=Serial("desk", hold=True), max_attempts=1)
+    def serve(ctx, number: int):
+        return ctx.step("ask", ask, f"visitor {number}")
+
+    @job(retention="10000d" if version() == "old" else "1d")  # Only its stored period keeps it.
+    def receipt(reader: int):
+        return version()
+
+    @job(retention="1d")
+    def slip():
+        return version()
+
+    @job(retention="1s", unique=Unique("card", scope="always"))
+    def card():
+        return work("card")
+
+    @step
+    def appraise():
+        return {"price": Decimal("9.90"), "copies": [UUID(int=7), None], "shelves": {3}, "by": (work("appraise"),)}
+
+    @job
+    def catalog(ctx, due: datetime):
+        value = appraise()
+        ctx.sleep("nap", 3600)
+        shelves = value.pop("shelves")
+        return [*map(repr, value.values()), sorted(shelves | {4}), str(due.tzinfo)]
+
+    def stamp(book: dict, label: str) -> None:
+        book["stamps"].append([label, work(f"stamp {label}")])
+        book.pop(label, None)
+
+    @job(encrypted=True)
+    def stamped(ctx, reader: int):
+        book = {"stamps": [], "a": 1, "kept": 2}
+        step(stamp)(book, "a")
+        ctx.step("second", stamp, book, "b")
+        ctx.sleep("nap", 3600)
+        step(stamp)(book, "c")
+        return book
+
+    @job(encrypted=True, max_attempts=1)
+    def confidential():
+        raise LookupError(f"written by {version()}")
+
+    @step
+    async def shelve(shelf: list, title: str) -> None:
+        await asyncio.sleep(0.05)  # So that the calls overlap.
+        shelf.append([title, work(f"shelve {title}")])
+
+    @job
+    async def restock(ctx):
+        shelf = []
+        await asyncio.gather(shelve(shelf, "a"), shelve(shelf, "b"))
+        await ctx.sleep("nap", 3600)
+        await shelve(shelf, "c")
+        return sorted(shelf)
+
+    @job
+    def inquire(ctx):
+        errors = []
+        for number in with_nap(ctx, 1, 2, 3):
+            try:
+                return [*errors, ctx.step("ask", ask, f"title {number}")]
+            except ConnectionError as error:
+                errors.append(str(error))
+
+    @job
+    def handled(ctx, recurs: bool):
+        try:
+            if recurs or version() == "old":
+                raise ConnectionError  # Not in a step, so it has no record.
+        except ConnectionError:
+            waived = step(work)(f"waive {recurs}")
+            ctx.sleep("nap", 3600)
+            return [waived, version()]
+        return step(work)("fine")
+
+    @step(atomic=True)
+    def announce() -> str:
+        transaction.on_commit(lambda: ask("announcement"))
+        return version()
+
+    @job
+    def accepted(ctx):
+        announced = announce()
+        ctx.sleep("nap", 3600)
+        return [announced, version()]
+
+    @app.task(name="tasks.remind")
+    def remind():
+        return work("remind")
+
+    @job
+    def sender(ctx):
+        task = remind.delay()
+        first_id = ctx.step("id", lambda: task.id)
+        ctx.sleep("nap", 3600)
+        return [task.id == first_id, task.id]
+"""
 
 
 def create(
@@ -868,6 +1022,7 @@ def create(
     with_clinic: bool = True,
     with_garage: bool = True,
     with_bakery: bool = True,
+    with_library: bool = True,
     **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
@@ -881,7 +1036,8 @@ def create(
         + (HOTEL_SETTINGS if with_hotel else "")
         + (CLINIC_SETTINGS if with_clinic else "")
         + (GARAGE_SETTINGS if with_garage else "")
-        + (BAKERY_SETTINGS if with_bakery else ""),
+        + (BAKERY_SETTINGS if with_bakery else "")
+        + (LIBRARY_SETTINGS if with_library else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -909,6 +1065,8 @@ def create(
     project.write("garage/jobs.py", GARAGE_JOBS)
     project.write("bakery/__init__.py")
     project.write("bakery/jobs.py", BAKERY_JOBS)
+    project.write("library/__init__.py")
+    project.write("library/jobs.py", LIBRARY_JOBS)
     project.environment["VERSION"] = version
 
 

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from uuid import UUID
 
 import pytest
 
@@ -180,7 +181,8 @@ RESUME_GARAGE = """
     for name, handle in jobs.items():
         failed = client.list_jobs(kind="garage.supply")[0] if name == "outsource" else handle
         errors = str(failed.job.errors)
-        assert client.unfreeze(handle.id, confirm=True)  # Its key is more than a day old.
+        resume = handle.retry if name == "overhaul" and NEEDS_RETRY else handle.unfreeze
+        assert resume(confirm=True)  # Its key is more than a day old.
         charged, key = handle.result(timeout=60)
         results[name] = [charged, key in errors]
     print(json.dumps(results))
@@ -199,6 +201,39 @@ REPORT_BAKERY = """
         for kind in ("dough", "taste", "preheat")
     }
     print(json.dumps({**results, "cake": client.find("bakery unfrozen").result(timeout=60)}))
+"""
+RESUME_LIBRARY = """
+    import json
+    from library.jobs import card
+    client.find("library open").signal("returned", version())
+    tagged = [handle.job.kind for handle in client.list_jobs(tags={"reader": 7})]
+    optional = ("library.complain", "$cleanup:library.loan")  # They inherit the tag, but may not exist yet.
+    print(json.dumps({
+        "tagged": sorted(kind for kind in tagged if kind not in optional),
+        "requests": [handle.state for handle in client.list_jobs(kind="library.request")],
+        "visitors": [handle.state for handle in client.list_jobs(kind="library.serve")],
+        "card": [len(client.list_jobs(kind="library.card")), card.enqueue().duplicate],
+    }))
+"""
+REPORT_LIBRARY = """
+    import json
+    from django_belay.exceptions import JobError
+    from studio.jobs import app
+    def get_outcome(handle):
+        try:
+            return handle.result(timeout=60)
+        except JobError as error:
+            return error.errors[-1]["error"] if handle.refresh().state == "failed" else handle.state
+
+    assert client.list_jobs(kind="library.serve")[-1].unfreeze(confirm=True)
+    results = {}
+    for kind in (
+        "loan", "request", "serve", "receipt", "catalog", "stamped", "confidential", "restock", "inquire", "handled",
+        "accepted", "sender",
+    ):
+        results[kind] = [get_outcome(handle) for handle in reversed(client.list_jobs(kind=f"library.{kind}"))]
+    results["task"] = app.AsyncResult(results["sender"][0].pop()).get(timeout=60)
+    print(json.dumps(results))
 """
 REPORT_OUTBOX = """
     import json
@@ -241,6 +276,7 @@ def test_unfinished_jobs_resume(project, release, name):
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
     with_hotel, with_clinic = release in scenario.SINCE_1_2, release in scenario.SINCE_1_3
     with_garage, with_bakery = release in scenario.SINCE_1_4, release in scenario.SINCE_1_5
+    with_library = release in scenario.SINCE_2_0
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(
         project,
@@ -253,6 +289,7 @@ def test_unfinished_jobs_resume(project, release, name):
         with_clinic=with_clinic,
         with_garage=with_garage,
         with_bakery=with_bakery,
+        with_library=with_library,
         LEASE_TTL=4,
     )
     if name == "postgres.sql":
@@ -289,6 +326,13 @@ def test_unfinished_jobs_resume(project, release, name):
         scenario.work_on(project, "bank")
     if with_hotel:
         project.python(RESUME_HOTEL)
+    if with_library:
+        assert json.loads(project.python(RESUME_LIBRARY)) == {
+            "tagged": [*["library.loan"] * 3, "library.receipt", "library.stamped"],
+            "requests": ["held", "cancelled"],
+            "visitors": ["held", "paused"],
+            "card": [0, True],  # Its key has outlived it.
+        }
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
     report = json.loads(project.python(REPORT))
@@ -324,10 +368,12 @@ def test_unfinished_jobs_resume(project, release, name):
     if with_hotel:
         check_hotel(project)
     if with_bakery:
-        check_bakery(project)
-    if with_garage:  # Before check_clinic(), which unfreezes every job.
-        check_garage(project)
-    if with_clinic:
+        check_bakery(project, keeps_order=with_library)
+    if with_garage:
+        check_garage(project, needs_retry=with_library)
+    if with_library:
+        check_library(project)
+    if with_clinic:  # After the garage and the library, because it unfreezes every job.
         check_clinic(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
@@ -475,9 +521,10 @@ def check_clinic(project):
     assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
 
 
-def check_garage(project):
+def check_garage(project, needs_retry):
     # Each job keeps its charge, and repeats its failed call with the key that the old error quotes.
-    results = json.loads(project.python(RESUME_GARAGE))
+    # If 2.0 or later froze a job after its handler's step, only a retry by ID repeats that call.
+    results = json.loads(project.python(RESUME_GARAGE.replace("NEEDS_RETRY", str(needs_retry))))
     assert results == {name: ["old", True] for name in ("unfrozen", "overhaul", "outsource")}
     project.until(lambda: "worked refund cancelled old" in project.notes())
     assert sorted(note.removeprefix("worked ") for note in project.notes() if note.startswith("worked ")) == [
@@ -485,7 +532,7 @@ def check_garage(project):
     ]  # fmt: skip
 
 
-def check_bakery(project):
+def check_bakery(project, keeps_order):
     assert (
         "apologize" in project.manage("belay_jobs", "unfreeze", "--kind=bakery.cake").stdout
     )  # A group skips them.
@@ -497,13 +544,51 @@ def check_bakery(project):
 
     project.until(lambda: len(list_baked()) >= 2)
     assert list_baked() == ["deliver unfrozen", "refund cancelled old"]
+    flours = ["barley", "rye"] if keeps_order else ["rye", "barley"]
     assert json.loads(project.python(REPORT_BAKERY)) == {
         # A job that has continued returns its continuation's result.
-        "dough": [[["rye", "barley"], ["rye", "barley"]]] * 3,
+        "dough": [[flours, flours]] * 3,
         "taste": [["old", "new"]],
         "preheat": [["old", "oven", 13]] * 2,
         "cake": ["old", "new"],
     }
+
+
+def check_library(project):
+    report = json.loads(project.python(REPORT_LIBRARY))
+    assert "has not returned to that handler" in report["handled"].pop()
+    assert report == {
+        "loan": [
+            "cancelled",
+            "cancelled",
+            ["old", "old"],
+            ["old", "new"],
+        ],  # missed, overdue, in time and open
+        "request": ["cancelled", "new"],
+        "serve": ["new", "new"],
+        "receipt": ["old"],
+        "catalog": [["Decimal('9.90')", f"[{UUID(int=7)!r}, None]", "('old',)", [3, 4], "Europe/Oslo"]],
+        "stamped": [{"stamps": [["a", "old"], ["b", "old"], ["c", "new"]], "kept": 2}],
+        "confidential": ["written by old"],
+        "restock": [[["a", "old"], ["b", "old"], ["c", "new"]]],
+        "inquire": [["no answer about title 1", "no answer about title 2", "new"]],
+        "handled": [["old", "new"]],
+        "accepted": [["old", "new"]],
+        "sender": [[True]],
+        "task": "old",
+    }
+    complaints = 'print(*(one.result(timeout=60) for one in client.list_jobs(kind="library.complain")))'
+    project.until(lambda: project.python(complaints) == "deadline deadline")
+    project.until(lambda: project.python('print(len(client.list_jobs(kind="library.slip")))') == "0")
+    assert project.python('print(len(client.list_jobs(kind="library.receipt")))') == "1"
+    project.until(lambda: "lent release overdue old" in project.notes())
+    lent = [note.removeprefix("lent ") for note in project.notes() if note.startswith("lent ")]
+    assert sorted(lent) == [
+        "release edition 1 old", "release overdue old", "reserve edition 2", "shelve c", "stamp c", "title 3",
+        "visitor 1", "visitor 2",
+    ]  # fmt: skip
+    assert lent.index("release edition 1 old") < lent.index("reserve edition 2")
+    assert lent.index("visitor 1") < lent.index("visitor 2")
 
 
 def check_outbox(project):
