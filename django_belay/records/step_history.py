@@ -55,7 +55,6 @@ class Header:
         effects: What the step did to each argument that it changed or read from, other than ``changes``.
         instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
         changes: The patches of the containers in the arguments, which may be encrypted. See ``argument_watch.py``.
-        changed_in: The seconds in which the ``changes`` were made. It is stored only with them.
         has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
             Releases before 1.4 don't store it.
         observed: For a record that was written after the job observed its outcome: the name of the record that
@@ -77,7 +76,6 @@ class Header:
     effects: Mapping[str, Mapping[str, Any]] | None = None
     instances: Any = None
     changes: Any = None
-    changed_in: float = 0
     has_read_key: bool | None = None
     observed: tuple[str, int] | None = None
     holds_place: bool = False
@@ -108,7 +106,6 @@ class Header:
             fields["new"] = self.instances
         if self.changes:
             fields["changes"] = self.changes
-            fields["changed_in"] = round(self.changed_in, 3)
         if self.has_read_key is not None:
             fields["keyed"] = self.has_read_key
         if self.observed:
@@ -180,7 +177,6 @@ def read_header(step: Step) -> Header | None:
         arguments=fields.get("args", fields.get("restored_args")),  # Releases up to 1.5 use both.
         instances=fields.get("new"),
         changes=fields.get("changes"),
-        changed_in=fields.get("changed_in", 0),
         has_read_key=fields.get("keyed"),
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),

@@ -987,13 +987,6 @@ PROTECTIONS: Final = (
         "tests/integration/api/test_repeated_changes.py::test_every_run_sees_the_change[append-step]",
     ),
     Protection(
-        "a replay doesn't make another task's change twice",
-        "engine/durable/concurrency/pace.py",
-        "return delay_s if delay_s > 0 and self._has_work() else 0",
-        "return 0",
-        "tests/integration/api/test_overlapping_changes.py::test_change_of_another_task_is_made_once[in_sibling-step]",
-    ),
-    Protection(
         "a change that can't be stored freezes a resumed job",
         "engine/durable/step_calls/argument_watch.py",
         "header.changes = parameter",

@@ -28,7 +28,6 @@ class ArgumentState:
         given: The values that the job has given to their fields, once there is such an instance.
         lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         job_changes: What the job's own code has done to the containers that it passes to replayed calls.
-        patch_durations: The seconds that each concurrent call with a patch took. The coordinator removes each entry.
         undoable: A copy and the originals of the arguments of each call with an undo, by function and enclosing steps.
         lock: Held to create ``given`` or to add to ``lost_changes``.
     """
@@ -38,7 +37,6 @@ class ArgumentState:
         self.given: GivenValues | None = None
         self.lost_changes: dict[int, LostChange] = {}
         self.job_changes = JobChanges()
-        self.patch_durations: dict[str, float] = {}
         self.skipped_streams = SkippedStreams()
         self.undoable: dict[tuple[object, tuple[str, ...]], dict[str, tuple[Any, Any]]] = {}
         self.lock = threading.Lock()

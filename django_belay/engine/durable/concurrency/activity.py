@@ -155,7 +155,7 @@ class JobActivity:
         """Return whether a replay should wait for the tasks to reach the next record."""
         # If a call is blocked in a thread, the running step may need that thread.
         is_in_step = self.has_running_step() and not self._blocked_in_threads
-        if not (has_timeout or is_in_step or self.find_busy()):
+        if not (has_timeout or is_in_step or self._find_busy()):
             return False
         if monotonic() >= self.progressed_at + self.replay_timeout_s:
             self.replay_timeout_s = 0
@@ -171,7 +171,7 @@ class JobActivity:
         """Return whether a step can make progress. It may need a lock that a blocked task holds."""
         if not any(map(self.is_running, list(self.steps))):
             return False
-        is_stuck = self.is_overdue() and not self.find_busy()
+        is_stuck = self.is_overdue() and not self._find_busy()
         return not is_stuck
 
     def has_unfinished_step(self, prefixes: tuple[str, ...]) -> bool:
@@ -189,7 +189,7 @@ class JobActivity:
     def is_busy(self) -> bool:
         """Return whether work outside steps keeps the job from suspending. Report work that it abandons."""
         is_recent = monotonic() < self.progressed_at + BACKGROUND_GRACE_S
-        busy = self.find_busy() if is_recent else self.find_needed()
+        busy = self._find_busy() if is_recent else self.find_needed()
         if busy and self.is_overdue():
             self._report_abandoned()
             return False
@@ -198,7 +198,7 @@ class JobActivity:
         # scans the whole heap, so do it only if no task is busy for another reason.
         is_unproven = needed and not any(map(continues_alone, needed))
         if is_unproven and collect_garbage(since=(self.progressed_at + monotonic()) / 2):
-            busy &= self.find_busy(contexts=tasks.find_contexts(self._root))
+            busy &= self._find_busy(contexts=tasks.find_contexts(self._root))
         if busy and not is_recent:
             self._busy_at = monotonic()
         return bool(busy)
@@ -209,7 +209,7 @@ class JobActivity:
 
     def _report_abandoned(self) -> None:
         gc.collect()
-        busy = self.find_needed() & self.find_busy(contexts=tasks.find_contexts(self._root))
+        busy = self.find_needed() & self._find_busy(contexts=tasks.find_contexts(self._root))
         if self._calls.stop is None and busy:
             path = max(map(tasks.get_path, busy))
             subject = f"task {path!r}" if path else "its code"
@@ -219,15 +219,11 @@ class JobActivity:
                     "Put long work and waits for shared locks in a step, and use ctx.sleep() for long delays.",
                 )
 
-    def list_unblocked(self) -> list[Task]:
-        blocked = {task for call in self.blocked_calls for task in call.owners[:1]}
-        return [task for task in tasks.list_tasks(self._root, self._loop) if task not in blocked]
-
     def find_needed(self, *, with_timeouts: bool = True) -> set[Task]:
         """Return the busy tasks, other than those in the background."""
-        return {task for task in self.find_busy(with_timeouts) if tasks.is_needed(self._root, task)}
+        return {task for task in self._find_busy(with_timeouts) if tasks.is_needed(self._root, task)}
 
-    def find_busy(self, with_timeouts: bool = True, contexts: Sequence[Context] = ()) -> set[Task]:
+    def _find_busy(self, with_timeouts: bool = True, contexts: Sequence[Context] = ()) -> set[Task]:
         """Return the tasks that may continue without being unblocked."""
         blocked = {task for call in self.blocked_calls for task in call.owners[:1]}
         callers = {task for call in self.blocked_calls for task in call.owners}

@@ -26,8 +26,7 @@ For example, where ``fetch()`` is a step that sleeps and returns its first argum
 
 A job with a single task has nothing to order, so its calls are never blocked (see ``is_alone()``). Otherwise the
 coordinator has a task of its own, ``_serve()``, which repeats ``_advance()``. Start reading there. ``activity`` tells
-it what the job's tasks are doing, ``polling`` finds the next wait to end, ``timeouts`` orders asyncio's timeouts, and
-``pace`` delays outcomes until the tasks have repeated their changes to a step's arguments.
+it what the job's tasks are doing, ``polling`` finds the next wait to end, and ``timeouts`` orders asyncio's timeouts.
 """
 
 from __future__ import annotations
@@ -49,7 +48,6 @@ from django_belay.engine.durable import tasks
 from django_belay.engine.durable.calls.matching import called_from_task
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, BlockedCall, JobActivity, release
 from django_belay.engine.durable.concurrency.blocking import SharedThread, call_sync
-from django_belay.engine.durable.concurrency.pace import Pace
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
 from django_belay.engine.durable.concurrency.timeouts import Timeouts
 from django_belay.engine.durable.suspension import Wait, prepare_to_park
@@ -90,7 +88,6 @@ class Coordinator:
         self._loop = loop
         self._thread = SharedThread()
         self.activity = JobActivity(job_run.calls, loop)
-        self._pace = Pace(self.activity)
 
         # A blocked call is in the queue, which is a heap, if it has an outcome. Until then it is waiting.
         self._queue: list[_Queued] = []
@@ -356,9 +353,6 @@ class Coordinator:
         self._waiting.pop(call, None)
         if call.record is not None:
             self._open_records[call.record] += 1
-            duration_s = self._calls.arguments.patch_durations.pop(call.parents[-1], 0) if call.parents else 0
-            if duration_s and (record := self._calls.history.steps.get(call.record)):
-                self._pace.note_call(record, duration_s)
         if position is None:
             position = self._calls.history.get_position(call.record)
         heapq.heappush(self._queue, _Queued(position, next(self._arrivals), call))
@@ -369,8 +363,6 @@ class Coordinator:
         record = history.steps.get(call.record or "")
         if record is not None and history.get_position(record.name) == history.position:
             history.position += 1
-        if record is not None:
-            self._pace.note_outcome(record)
         self.activity.expect_reaction(call, record)
         if not call.future.done():
             call.future.set_result(None)
@@ -469,8 +461,6 @@ class Coordinator:
 
         # 3. Let the job observe the next outcome.
         if has_outcome:
-            if delay_s := self._pace.get_delay(history.get_next_step()):
-                return min(delay_s, self._get_tick())
             self._unblock(heapq.heappop(self._queue).call)
             return 0
 

@@ -11,7 +11,6 @@ A replay skips the step's function, so the watch records three things in the cal
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from time import monotonic
 from typing import Any, NoReturn
 
 from django_belay.contract import envelope
@@ -112,8 +111,6 @@ class ArgumentWatch:
         self._instances = find_new_instances(job_run, step, holders)
         self._returned: Argument | None = None
         self._began_at = next(job_run.calls.arguments.job_changes.clock)
-        self._started_at = 0.0  # The monotonic time of the first attempt.
-        self._was_concurrent = False  # Whether the job had other tasks when the call's replay began.
 
     @property
     def hashes(self) -> dict[str, dict[str, str]]:
@@ -121,7 +118,6 @@ class ArgumentWatch:
 
     def before_attempt(self, header: Header) -> None:
         """Note the fields of new instances, which the records inside the call have too."""
-        self._started_at = self._started_at or monotonic()
         if self._instances:
             header.instances = self._instances.start()
 
@@ -133,7 +129,6 @@ class ArgumentWatch:
         """Add to the header what the function has done, whether it has returned or raised."""
         if self._instances:
             header.instances = self._instances.finish()
-        header.changed_in = monotonic() - self._started_at
         self._returned = next((one for one in self.objects.values() if one.value is result), None)
         self._note_changes(header, self._job_run.services.options.max_step_bytes // 2)
 
@@ -205,12 +200,9 @@ class ArgumentWatch:
         return argument_checks.is_same_work(self.objects, recorded)
 
     def restore(self, recorded: Header | None) -> None:
-        """Begin a replay, and restore the fields of new instances. In an event loop, ``finish_restoring()`` must follow."""
+        """Restore the fields of new instances. In an event loop, ``finish_restoring()`` must follow."""
         if self._instances:
             self._instances.restore(recorded)
-        self._was_concurrent = path_checks.is_concurrent(self._job_run.calls)
-        if self._was_concurrent and recorded and recorded.changed_in:
-            self._job_run.calls.arguments.patch_durations[self._step] = recorded.changed_in
 
     async def finish_restoring(self) -> None:
         if self._instances:
@@ -241,6 +233,5 @@ class ArgumentWatch:
         except InvalidInput:  # The key has been retired.
             return min(self.objects, default=None)
         calls = self._job_run.calls
-        is_concurrent = self._was_concurrent or path_checks.is_concurrent(calls)
-        job_changes = calls.arguments.job_changes if is_concurrent else None
+        job_changes = calls.arguments.job_changes if path_checks.is_concurrent(calls) else None
         return Patcher(self.objects, job_changes, self._began_at).apply(patches)

@@ -63,7 +63,6 @@ class IdentifiedCall:
             header.effects,
             header.instances,
             header.changes,
-            header.changed_in,
             header.has_read_key,
         )
 
