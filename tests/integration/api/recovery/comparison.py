@@ -97,7 +97,8 @@ class Comparison:
             for program, event in CHANGED.values()
         )
         for label, actual in self._play_routes(seed, expected["turns"]):
-            if "'mixed_block'" in actual["outcome"][0] and any(map(FROZEN_FORK.match, actual["outcome"])):
+            may_freeze = label != "new" and "'mixed_block'" in actual["outcome"][0]
+            if may_freeze and any(map(FROZEN_FORK.match, actual["outcome"])):
                 continue
             if has_changed:
                 if any(line.endswith("<-- FAULT") for line in actual["outcome"]):
