@@ -8,9 +8,9 @@ from tests.projects.project import Project
 
 DATA = Path(__file__).parent / "releases"
 RELEASES = sorted(DATA.glob("*"))
-PREVIOUS_RELEASE = "c87bd52d"
+PREVIOUS_RELEASE = "2b0e71c3"
 #: The keys of ``BELAY`` that the previous release needs to behave as its manual describes.
-PREVIOUS_SETTINGS = {"DEFAULTS": "1.5"}
+PREVIOUS_SETTINGS = {}
 #: The releases that have ``@step`` and the other features that the app ``studio`` uses.
 SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
 #: The releases that have messages and the other features that the app ``market`` uses.
