@@ -32,7 +32,7 @@ from django_belay.engine.durable.waits.answers import TIMED_OUT, AnswerWait, fin
 from django_belay.engine.durable.waits.branch_starts import find_start
 from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
 from django_belay.engine.execution.run_rules import adopt_rule
-from django_belay.engine.execution.runner import note_rejected_input, snooze_for_newer_code
+from django_belay.engine.execution.starts import note_rejected_input, snooze_for_newer_code
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 
 __all__ = [

@@ -197,31 +197,10 @@ def exit_without_handlers(code: int) -> NoReturn:
     raise AssertionError("Py_Exit() returned.")
 
 
+#: The existing loggers by name, with placeholders for their missing ancestors. Any thread may add to it.
+LOGGERS = logging.root.manager.loggerDict
+
+
 def list_loggers() -> dict[str, object]:
-    """Return the existing loggers by name, with placeholders for their missing ancestors."""
-    return dict(logging.root.manager.loggerDict)
-
-
-#: Returns the length of ``list_loggers()``, without the cost of a copy.
-count_loggers: Callable[[], int] = logging.root.manager.loggerDict.__len__
-
-
-def patch_logging(on_change: Callable[[], None]) -> None:
-    """Call a function after ``addHandler()``, and after ``propagate``, ``handlers`` or ``filters`` is replaced."""
-    add_handler = logging.Logger.addHandler
-
-    @functools.wraps(add_handler)
-    def add_and_report(self: logging.Logger, hdlr: logging.Handler) -> None:
-        add_handler(self, hdlr)
-        on_change()
-
-    def set_and_report(self: logging.Filterer, name: str, value: object) -> None:
-        # getattr() would call a subclass's __getattr__() before its instance has been initialized.
-        is_replaced = name in ("propagate", "handlers", "filters") and vars(self).get(name) is not value
-        super(logging.Filterer, self).__setattr__(name, value)
-        if is_replaced:
-            on_change()
-
-    logging.Logger.addHandler = add_and_report  # type: ignore[method-assign]
-    # This is the base class of loggers and handlers.
-    logging.Filterer.__setattr__ = set_and_report  # type: ignore[assignment,method-assign]
+    """Return a copy of ``LOGGERS``."""
+    return dict(LOGGERS)

@@ -87,17 +87,16 @@ class RunObserver:
 
 
 class RunLog(Protocol):
-    """Receives the messages that a run logs, for ``JOB_LOGS``."""
+    """Receives the messages that a process's runs log, for ``JOB_LOGS``."""
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether ``close()`` has nothing to wait for."""
-
-    def add(self, message: LogMessage) -> None:
+    def add(self, run: Run, message: LogMessage) -> None:
         """Keep a message without calling the storage. Any thread may call this."""
 
-    def close(self) -> None:
-        """Store the remaining messages, before the ack. This may block, but does not raise."""
+    def may_block(self, run: Run) -> bool:
+        """Return whether ``close()`` needs the storage or an encryption key, even in a worker process."""
+
+    def close(self, run: Run) -> None:
+        """Have the run's remaining messages stored by the time that its ack is. This does not raise."""
 
 
 current_run: ContextVar[Run | None] = ContextVar("belay_run", default=None)
@@ -124,6 +123,7 @@ class Run(Interruptible):
 
     Attributes:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
+        started_at: The monotonic time from which its timeout counts.
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the worker has already read it.
@@ -136,7 +136,8 @@ class Run(Interruptible):
             has seen it.
         deadline: The job's deadline, unless this is the one run that may follow it. See ``deadlines.py``.
         in_place_s: The total time for which the run has waited in place.
-        log: The run's log, if one is kept.
+        log: What receives the run's messages, for as long as they are kept.
+        log_buffer: Where ``log`` keeps them, from the first message on.
         keeps_process: Whether an isolated job's process may run another job afterwards.
         expects_result: Whether the job may be waiting for another job's result. See ``expect_result()``.
         observer: What enforces the timeout, in a worker process or an isolated job's process.
@@ -150,7 +151,6 @@ class Run(Interruptible):
         "cancel_stage",
         "charged_at",
         "claimed_at",
-        "created_at",
         "deadline",
         "definition",
         "expects_result",
@@ -161,10 +161,12 @@ class Run(Interruptible):
         "keeps_process",
         "lease",
         "log",
+        "log_buffer",
         "observer",
         "prefetched_steps",
         "running_steps",
         "spares_undos",
+        "started_at",
         "steps_with_timeout",
         "undoable_steps",
         "unrecorded_rules",
@@ -195,12 +197,13 @@ class Run(Interruptible):
         self.spares_undos = self.is_spared = False
         self.in_place_s = 0.0
         self.log: RunLog | None = None
+        self.log_buffer: Any = None
         self.keeps_process = self.expects_result = self._was_waiting = False
         self.observer: RunObserver | None = None
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
         self._pauses = 0
-        self.created_at = time.monotonic()
+        self.started_at = time.monotonic()
         self.cancel_reason: str = CANCEL_REQUESTED
         self.cancel_stage = CancelStage.NONE
 
@@ -223,7 +226,7 @@ class Run(Interruptible):
     @property
     def elapsed_s(self) -> float:
         """The time that has counted toward the job's timeout."""
-        return time.monotonic() - self.created_at - self.waited_s
+        return time.monotonic() - self.started_at - self.waited_s
 
     @contextmanager
     def timeout_paused(self) -> Iterator[None]:
@@ -244,6 +247,12 @@ class Run(Interruptible):
         if self.observer:
             self.observer.note_paused(is_paused)
 
+    def close_log(self) -> None:
+        """Stop keeping the run's messages. Call this before its ack is submitted."""
+        if log := self.log:
+            self.log = None
+            log.close(self)
+
     def note_shutdown(self) -> None:
         """Note whether the run is only waiting, before a shutdown unwinds its waits."""
         self._was_waiting = self._waited[1] is not None and not self.running_steps
@@ -256,7 +265,7 @@ class Run(Interruptible):
     def restart_timeout(self) -> None:
         """Give the job its whole timeout again, as a new run would."""
         now = time.monotonic()
-        self._waited = (now - self.created_at, None if self._waited[1] is None else now)
+        self._waited = (now - self.started_at, None if self._waited[1] is None else now)
 
     def read_cancel_reason(self, storage: Storage) -> None:
         signal = storage.find_signal([job_scope(self.job.id)], CANCEL_SIGNAL)

@@ -80,8 +80,8 @@ def is_secret_name(key: str) -> bool:
 def mask_secrets(text: str) -> str:
     """Replace passwords in URLs and the values of keys such as ``api_key`` with ``***``."""
     folded = text.casefold()
-    has_keyword = any(word in folded for word in _KEYWORDS)
-    for pattern in (*_compile_keyed(), *_URLS) if has_keyword else _URLS:
+    keyed = _compile_keyed() if any(map(folded.__contains__, _KEYWORDS)) else ()
+    for pattern in (*keyed, *_URLS) if "://" in text else keyed:
         text = pattern.sub(rf"\g<1>{MASK}", text)
     return text
 

@@ -268,11 +268,11 @@ PROTECTIONS: Final = (
         "tests/integration/storage/test_pool.py::test_one_lost_connection_discards_the_others",
     ),
     Protection(
-        "slots reserved during overlapping claims",
-        "engine/worker/producer.py",
-        "self._slots.reserve(requested), ",
-        "",
-        "tests/behaviour/engine/test_backlog.py::test_slot_is_refilled_during_another_claim[postgres]",
+        "a claim is repeated without the logs that it can't store",
+        "storage/postgres/claims.py",
+        "simple = []  # An ack or a log may have been the cause.",
+        "raise",
+        "tests/behaviour/storage/test_ack_with_claim.py::test_claim_goes_on_without_a_log_that_is_rejected[postgres]",
     ),
     Protection(
         "idempotency key of a moved call",

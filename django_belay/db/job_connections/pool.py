@@ -34,7 +34,6 @@ from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.capacity import read_limits
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.statements import statement
-from django_belay.utils import cores
 
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
 LIFETIME_S = 60.0
@@ -132,7 +131,7 @@ class Pool:
         while session := self._take_idle():
             if (
                 session.target == target
-                and cores.wait(read_result, session.connection)
+                and read_result(session.connection)
                 and not self.is_stale(session.connection)
             ):
                 self._make_way(session.connection)
@@ -350,7 +349,7 @@ def start_reset(connection: Connection, time_zone: str) -> bool:
 
 def _send(connection: Connection, query: bytes) -> bool:
     try:
-        cores.wait(connection.pgconn.send_query, query)
+        connection.pgconn.send_query(query)
     except psycopg.Error:
         return False
     return True

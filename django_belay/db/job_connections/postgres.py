@@ -25,7 +25,6 @@ from django_belay.db.job_connections.keepalives import keep_alive, keep_pool_ali
 from django_belay.db.job_connections.pool import Pool, ServerFull, Session, read_result, start_reset
 from django_belay.db.job_connections.transactions import JobTransactions
 from django_belay.engine.run import Run, active_run
-from django_belay.utils import cores
 
 CANCEL_TIMEOUT_S = 2.0
 # libpq reports no SQLSTATE for a failed connection.
@@ -170,7 +169,6 @@ class PostgresBinding(Binding):
         else:
             opened = self._django.open(params)
         keep_alive(opened)
-        cores.bind_queries(opened)
         return opened
 
     def _may_be_awaited(self) -> bool:

@@ -152,8 +152,7 @@ class Finisher:
                 acks.append(result.ack)
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         release_thread(self._hooks)
-        if run.log:
-            run.log.close()
+        run.close_log()
         # An extension must learn of a cancellation, which can replace any outcome of a job that raised.
         is_wanted = self._hooks.wants_outcome(run.job.kind) or (
             run.definition.extension is not None and any(result.error is not None for result in results)
@@ -176,13 +175,14 @@ class Finisher:
         is_plain_return = (
             result.error is None and type(result.value) is not Continuation and not run.is_spared
         )
-        if not is_plain_return or run.is_interrupted or is_observed or (run.log and not run.log.is_empty):
+        if not is_plain_return or run.is_interrupted or is_observed or (run.log and run.log.may_block(run)):
             return []
         try:
             acks = [self._succeed(result)]
         except BaseException:  # finish() encodes the value again and reports the error.
             return []
         guard.release(run)
+        run.close_log()
         self._services.rollups.count_run(run, acks[0].outcome, time.perf_counter() - started - run.in_place_s)
         self.submit(acks, False)
         return acks

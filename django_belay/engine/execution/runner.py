@@ -1,9 +1,12 @@
-"""Execute a claimed job in the calling thread, for both worker processes and the testing tools."""
+"""Execute a claimed job in the calling thread, for both worker processes and the testing tools.
+
+``Runner._run_job()`` has the stages of a run. ``worker/async_executor.py`` takes an async job through the same ones.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -13,13 +16,11 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
-from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Snoozed
 from django_belay.engine import deadlines
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.contexts.async_context import get_async_context
-from django_belay.engine.contexts.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.contexts.sync_context import JobContext, get_context, get_job_run
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.children.child_waits import park_again
@@ -32,32 +33,29 @@ from django_belay.engine.endings.acks import Claim, build_ack
 from django_belay.engine.endings.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.endings.leftovers import release_resources
 from django_belay.engine.enqueueing.shared_partitions import warn_about_shared_partition
+from django_belay.engine.execution.chunks import ChunkRunner
 from django_belay.engine.execution.expiry import has_expired
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
-from django_belay.engine.execution.run_rules import apply_rules, order_keys
+from django_belay.engine.execution.run_rules import apply_rules
+from django_belay.engine.execution.starts import (
+    check_deadline,
+    confirm_late_start,
+    decode_arguments,
+)
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.limits.debits import confirm_start, is_late, refund_unstarted
 from django_belay.engine.logs import log_capture
 from django_belay.engine.logs.log_writer import LogWriter
-from django_belay.engine.run import AsyncRun, Decline, Interrupted, Run, RunLog, current_run
+from django_belay.engine.run import AsyncRun, Decline, Run, RunLog, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import (
     BelayError,
     Cancel,
     Interrupt,
-    InvalidInput,
-    LeaseLost,
     Snooze,
-    StorageError,
 )
-from django_belay.inputs import ModelArguments
-from django_belay.records.arguments import read_arguments
 from django_belay.records.cleanup import is_compensating
-from django_belay.records.deadlines import DEADLINE
-from django_belay.records.erasure import check_input_not_erased
-from django_belay.records.replacement import find_original_id
-from django_belay.records.reserved import ATTEMPT_STEP, RULES, UNFROZEN
 from django_belay.records.schedule import inherits_schedule
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
@@ -79,7 +77,6 @@ class DecidedRun(Run):
         definition = replace(original.definition, options=JobOptions())
         super().__init__(original.job, definition, claimed_at=original.claimed_at)
         self.original = original
-        self.log = original.log
         self.members = original.members if isinstance(original, ChunkRun) else [original]
         self.error = error
         self.started = time.perf_counter() - duration_s
@@ -87,6 +84,9 @@ class DecidedRun(Run):
     @property
     def leases(self) -> Sequence[Lease]:
         return self.original.leases
+
+    def close_log(self) -> None:
+        self.original.close_log()
 
     def get_error(self, member: Run) -> BaseException:
         """Return a member's outcome. A job that was left out of its chunk's call keeps its own."""
@@ -101,23 +101,22 @@ class Runner:
         self,
         services: Services,
         submit: Submit = lambda acks, wait: (),
-        create_log: Callable[[Run], RunLog] | None = None,
+        log: RunLog | None = None,
     ) -> None:
         self._services = services
         if services.options.patch_stdlib:
             track_pools()
-        self._create_log = None
+        self._log = None
         if services.options.job_logs:
-            self._create_log = (
-                create_log
-                or LogWriter(services.storage, services.clock, services.options.encryption_keys).open
-            )
-            if services.options.patch_stdlib:
-                log_capture.watch()
+            self._log = log or LogWriter(services.storage, services.clock, services.options.encryption_keys)
         self.finisher = Finisher(services, submit)
-        self._needs_order = not services.storage.capabilities.jsonb_order
-        self._has_rules = self._needs_order or services.hooks.follow_url_rule is not None
-        self._call = with_middleware(self._call_function, services.options.middleware)
+        self._chunks = ChunkRunner(services, self.finisher)
+        needs_order = not services.storage.capabilities.jsonb_order
+        self._has_rules = needs_order or services.hooks.follow_url_rule is not None
+        self._call = self._call_function
+        if middleware := services.options.middleware:  # Without any, only a job that asks for a ctx gets one.
+            call = with_middleware(lambda context: self._call_function(get_job_run(context)), middleware)
+            self._call = lambda job_run: call(get_context(job_run))
 
     def prepare(self, job: Job, *, claimed_at: datetime) -> Run | Ack:
         """Return a run for a claimed job, or an ack if no user code needs to run.
@@ -181,45 +180,13 @@ class Runner:
                 return self.finisher.finish(run, results, started=run.started)
             self.open_log(run)
             if isinstance(run, ChunkRun):
-                return self._run_chunk(run)
-            job_run = DurableRun(run, self._services)
-            return self.start_or_park(job_run) or self._run_and_finish(job_run)
+                return self._chunks.run(run)
+            return self._run_job(DurableRun(run, self._services))
 
-    def open_log(self, run: Run, *, runs_here: bool = True) -> None:
-        """Start to keep the messages that a run logs, if ``JOB_LOGS`` is on."""
-        if self._create_log:
-            if runs_here:  # Otherwise the job's own process captures its messages.
-                log_capture.install()
-            run.log = self._create_log(run)
-
-    def perform(self, job_run: DurableRun) -> Any:
-        """Call the job's code with empty context variables and return its result, without acking."""
-        return Context().run(self._run_user_code, job_run)
-
-    def start_or_park(self, job_run: DurableRun) -> list[Ack]:
-        """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        run = job_run.run
-        if run.deadline and not run.is_first and (error := self._check_deadline(run)):
-            refund_unstarted([run.job], self._services, charged_at=run.charged_at)
-            return self.finisher.finish(run, [AttemptResult(run, error=error)], started=time.perf_counter())
-        if run.is_first or (outcome := self._get_wait_outcome(job_run)) is None:
-            call_hook(self._services.hooks.job_started, get_context(job_run))
-            return []
-        job_run.run.end()
-        refund_unstarted([job_run.run.job], self._services, charged_at=job_run.run.charged_at)
-        acks = [build_ack(job_run.run, outcome, self._services)]
-        self.finisher.submit(acks, False)
-        return acks
-
-    def _check_deadline(self, run: Run) -> Cancel | Snooze | None:
-        """Return the outcome of a job that is too late to run. This may block."""
-        services, now = self._services, self._services.clock.now()
-        try:
-            return None if deadlines.admit(services.storage, run, now) else Cancel(DEADLINE)
-        except StorageError:
-            return Snooze(now + timedelta(seconds=services.options.sweep_interval_s))
-
-    def _run_and_finish(self, job_run: DurableRun) -> list[Ack]:
+    def _run_job(self, job_run: DurableRun) -> list[Ack]:
+        """Take a job through its stages: start or park, call its code, check its budget, and finish."""
+        if acks := self.start_or_park(job_run):
+            return acks
         run, started = job_run.run, time.perf_counter()
         try:
             value = self._run_user_code(job_run)
@@ -231,6 +198,33 @@ class Runner:
         finally:
             job_run.close()
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
+
+    def open_log(self, run: Run, *, runs_here: bool = True) -> None:
+        """Start to keep the messages that a run logs, if ``JOB_LOGS`` is on."""
+        if self._log:
+            if runs_here:  # Otherwise the job's own process captures its messages.
+                log_capture.install()
+            run.log = self._log
+
+    def perform(self, job_run: DurableRun) -> Any:
+        """Call the job's code with empty context variables and return its result, without acking."""
+        return Context().run(self._run_user_code, job_run)
+
+    def start_or_park(self, job_run: DurableRun) -> list[Ack]:
+        """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
+        run = job_run.run
+        if run.deadline and not run.is_first and (error := check_deadline(run, self._services)):
+            refund_unstarted([run.job], self._services, charged_at=run.charged_at)
+            return self.finisher.finish(run, [AttemptResult(run, error=error)], started=time.perf_counter())
+        if run.is_first or (outcome := self._get_wait_outcome(job_run)) is None:
+            if self._services.hooks.wants_start():
+                call_hook(self._services.hooks.job_started, get_context(job_run))
+            return []
+        job_run.run.end()
+        refund_unstarted([job_run.run.job], self._services, charged_at=job_run.run.charged_at)
+        acks = [build_ack(job_run.run, outcome, self._services)]
+        self.finisher.submit(acks, False)
+        return acks
 
     def _get_wait_outcome(self, job_run: DurableRun) -> Awaiting | Snoozed | None:
         """Return an outcome if the job's children or its original are unfinished, or another SDK must resume it.
@@ -257,29 +251,23 @@ class Runner:
                 return async_to_sync(self.call_async)(job_run)
             if self._has_rules or not run.is_first or inherits_schedule(run.job):
                 apply_rules(job_run, self._services)
-            return self._call(get_context(job_run))
+            return self._call(job_run)
         finally:
             run.end()
             run.exit_if_forked()
             if job_run.debits:
                 job_run.debits.refund()
 
-    def _call_function(self, context: JobContext) -> Any:
-        job_run = get_job_run(context)
+    def _call_function(self, job_run: DurableRun) -> Any:
         definition = job_run.run.definition
-        arguments = (context,) if definition.takes_context else ()
-        function = partial(definition.function, *arguments, **self._decode_arguments(job_run))
+        arguments = (get_context(job_run),) if definition.takes_context else ()
+        function = partial(definition.function, *arguments, **decode_arguments(job_run, self._services))
         if self._is_late(job_run):
-            self._confirm_start(job_run.run, [job_run.run])
+            confirm_late_start(job_run.run, [job_run.run], self._services)
         return job_run.call(partial(job_call.call, job_run, function))
 
     def _is_late(self, job_run: DurableRun) -> bool:
         return is_late(job_run.run, self._services) and not job_run.steps.is_read_only
-
-    def _confirm_start(self, run: Run, members: Sequence[Run]) -> None:
-        for write in confirm_start(members, self._services):
-            with run.engine():
-                write()
 
     async def call_async(self, job_run: DurableRun) -> Any:
         """Call a job inside its middleware, from an event loop."""
@@ -288,7 +276,9 @@ class Runner:
         def call(_context: JobContext) -> Any:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (get_async_context(job_run),) if run.definition.takes_context else ()
-            function = partial(run.definition.function, *arguments, **self._decode_arguments(job_run))
+            function = partial(
+                run.definition.function, *arguments, **decode_arguments(job_run, self._services)
+            )
             start = partial(job_run.call_async, partial(job_call.call_async, job_run, function))
             return start_late(start) if self._is_late(job_run) else start()
 
@@ -301,117 +291,11 @@ class Runner:
             if self._has_rules or not run.is_first or inherits_schedule(run.job):
                 apply_rules(job_run, self._services)
             if run.definition.uses_worker_loop:
-                return await call_sync(partial(self._call, get_context(job_run)))
+                return await call_sync(partial(self._call, job_run))
             return await call_async_job(call, self._services.options.middleware, get_context(job_run))
         finally:
             if job_run.debits and job_run.debits.has_refund:
                 await job_run.caller(job_run.debits.refund)
-
-    def _run_chunk(self, run: ChunkRun) -> list[Ack]:
-        """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
-        members = [member for member in run.members if not member.is_interrupted]
-        for member in members:
-            call_hook(self._services.hooks.job_started, JobContext(DurableRun(member, self._services)))
-        started = time.perf_counter()
-        # Whatever keeps a job out of the call, such as an invalid input, affects only that job.
-        cancelled = self._find_cancelled(members)
-        outcomes = {
-            member: self._hold_back(member, cancelled) or self._decode_item(member) for member in members
-        }
-        run.left_out = {
-            member: outcome for member, outcome in outcomes.items() if not isinstance(outcome, Result)
-        }
-        valid = [
-            (member, outcome.value) for member, outcome in outcomes.items() if isinstance(outcome, Result)
-        ]
-        if valid:
-            outcomes.update(zip((member for member, _ in valid), self._call_chunk(run, valid), strict=True))
-        results = [_member_result(member, outcome) for member, outcome in outcomes.items()]
-        return self.finisher.finish(run, results, started=started)
-
-    def _find_cancelled(self, members: Sequence[Run]) -> set[int]:
-        """Return the IDs of the jobs that were cancelled while their chunk was filling up."""
-        try:
-            statuses = self._services.storage.get_run_statuses([member.job.id for member in members])
-        except StorageError:
-            return set()
-        return {job_id for job_id, status in statuses.items() if status.cancel_requested}
-
-    def _hold_back(self, member: Run, cancelled: Container[int]) -> BaseException | None:
-        """Return the outcome of a job that is cancelled or overdue, or of a fork that must wait for its original."""
-        outcome: BaseException | None = None
-        if member.job.id in cancelled:
-            outcome = Cancel(CANCEL_REQUESTED)
-        elif member.deadline and (late := self._check_deadline(member)):
-            outcome = late
-        elif find_original_id(member.job.meta) is not None:
-            try:
-                if wait := waiting_forks.find_wait(DurableRun(member, self._services)):
-                    outcome = Snooze(wait.deadline or self._services.clock.now())
-            except (BelayError, Interrupt) as error:
-                outcome = error
-        if outcome is not None:
-            refund_unstarted([member.job], self._services, charged_at=member.charged_at)
-        return outcome
-
-    def _decode_item(self, member: Run) -> ItemOutcome:
-        try:
-            definition = member.definition
-            if self._needs_order:
-                order_keys(member)
-            fields = self._decode_input(member)
-            if isinstance(fields, ModelArguments):
-                return Result(fields.item)
-            return Result(fields if definition.item_type is None else definition.item_type(**fields))
-        except (Exception, Snooze) as error:
-            return error
-
-    def _call_chunk(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[ItemOutcome]:
-        context = ChunkContext(run, [member for member, _ in valid], self._services)
-        try:
-            returned = self._call_chunk_function(run, context, [value for _, value in valid])
-            run.end()
-            outcomes = context.endings(returned)
-        except BaseException as error:
-            run.end()
-            outcomes = context.endings_after(error)
-        if run.pending is Interrupted:  # Every job in the call was cancelled, whatever the code did next.
-            return [Cancel(CANCEL_REQUESTED) for _ in valid]
-        return outcomes
-
-    def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
-        arguments = (context, items) if run.definition.takes_context else (items,)
-
-        def call_function(_context: JobContext) -> Any:
-            self._confirm_start(run, run.members)
-            return run.definition.function(*arguments)
-
-        call = with_middleware(call_function, self._services.options.middleware)
-        try:
-            run.begin()
-            # Middleware receives the ChunkContext in place of a JobContext.
-            return call(context)  # type: ignore[arg-type]
-        finally:
-            run.end()
-            run.exit_if_forked()
-            context.refund()
-
-    def _decode_arguments(self, job_run: DurableRun) -> dict[str, Any]:
-        try:
-            return self._decode_input(job_run.run)
-        except InvalidInput as error:
-            note_rejected_input(job_run, error)
-            raise
-
-    def _decode_input(self, run: Run) -> dict[str, Any]:
-        """Decrypt a job's input and convert it to keyword arguments."""
-        check_input_not_erased(run.job.id, run.job.input)
-        try:
-            return read_arguments(run.definition.codec, run.job, self._services.options.encryption_keys)
-        except InvalidInput as error:
-            if error.has_unknown_name:
-                snooze_for_newer_code(self._services, run.job, error)
-            raise
 
     def _snooze_unknown_kind(self, job: Job, *, now: datetime) -> Ack:
         delay = unknown_kind_delay(now - job.inserted_at)
@@ -442,40 +326,6 @@ def _load(job_run: DurableRun) -> Awaiting | None:
     except (BelayError, Interrupt) as error:
         job_run.calls.replace_stop(error)
         raise
-
-
-def _member_result(member: Run, outcome: ItemOutcome) -> AttemptResult:
-    member.end()
-    if member.is_interrupted:
-        return AttemptResult(member, error=LeaseLost())
-    if isinstance(outcome, BaseException):
-        return AttemptResult(member, error=outcome)
-    return AttemptResult(member, outcome.value)
-
-
-def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> None:
-    """Snooze a recent job that has an unknown argument, because a deployment may be in progress."""
-    now = services.clock.now()
-    age = max(now - job.inserted_at, timedelta(0))
-    if age >= services.options.new_argument_wait:
-        return
-    delay = unknown_kind_delay(age)
-    worker_log.warning(
-        "Job %s (%s) has an argument that this worker's code does not accept; snoozing it for %.0f s: %s",
-        job.id,
-        job.kind,
-        delay.total_seconds(),
-        "details omitted because the input is encrypted" if is_encrypted(job.input) else error,
-        extra=job_log_fields(job),
-    )
-    raise Decline(now + delay)
-
-
-def note_rejected_input(job_run: DurableRun, error: Exception) -> None:
-    """Treat invalid arguments as a mismatch if the job has a step history, because earlier code accepted them."""
-    names = job_run.steps.names() if job_run.has_calls and job_run.steps.has_history else ()
-    if not all(name.startswith((ATTEMPT_STEP, RULES, UNFROZEN)) for name in names):
-        job_run.calls.mismatch(error, "It no longer accepts the arguments that an earlier run accepted.")
 
 
 @lru_cache(maxsize=1)  # The jobs of a claim share their timestamp.

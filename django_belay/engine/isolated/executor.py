@@ -255,8 +255,7 @@ class IsolatedExecutor:
                 self.durations_s.pop(run.job.kind, None)
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, duration_s)
-            if run.log:
-                run.log.close()
+            run.close_log()
             if wants_reply:
                 stored, is_reusable = self._runner.finisher.submit(acks, True), False
                 with contextlib.suppress(EOFError, OSError):
@@ -399,8 +398,8 @@ class _JobProcess:
             elif isinstance(message, CancelStage):
                 run.advance_cancel(message)
             elif isinstance(message, LogMessage):
-                if run.log:
-                    run.log.add(message)
+                if log := run.log:
+                    log.add(run, message)
             elif isinstance(message, RefusedLimit):
                 message.warn_once()
             else:

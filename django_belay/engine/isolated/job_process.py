@@ -90,20 +90,19 @@ class _ForwardingObserver(RunObserver):
 class _ForwardingLog:
     """Sends each message to the worker process at once, so that it needs no connection and survives a kill."""
 
-    is_empty = True
-
     def __init__(self, link: WorkerLink) -> None:
         self._link = link
-        self._is_closed = False
 
-    def add(self, message: LogMessage) -> None:
-        with self._link.send_lock:
-            if not self._is_closed:
+    def add(self, run: Run, message: LogMessage) -> None:
+        with self._link.send_lock:  # No message from another thread may follow the ack.
+            if run.log:
                 self._link.report(message)
 
-    def close(self) -> None:
-        with self._link.send_lock:  # No message from another thread may follow the ack.
-            self._is_closed = True
+    def may_block(self, run: Run) -> bool:
+        return False
+
+    def close(self, run: Run) -> None:
+        """Do nothing, because every message has been sent."""
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
@@ -191,6 +190,6 @@ def _run_job(run: Run, assignment: Assignment, services: Services, link: WorkerL
                 return link.receive() or ()
         return ()
 
-    Runner(services, submit, lambda _: _ForwardingLog(link)).execute(run)
+    Runner(services, submit, _ForwardingLog(link)).execute(run)
     if has_waited:
         link.report(_is_reusable(run))

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
 
-from django_belay._compat.cpython import count_loggers, list_loggers, patch_logging
+from django_belay._compat.cpython import LOGGERS, list_loggers
 from django_belay.engine.caller.current import find_caller
 from django_belay.engine.logs.log_text import Text, render
 from django_belay.engine.run import active_run
@@ -79,24 +79,26 @@ class _RecordingFilter(logging.Filter):
 
 @dataclass(slots=True)
 class _Configuration:
-    """Everything that ``install()`` depends on, as it left it.
+    """What decides whether every record reaches ``HANDLER``, as ``install()`` left it.
 
     Attributes:
-        entries: All loggers and placeholders, except the root logger.
-        plain: The loggers that only pass their records on.
+        count: The number of loggers and placeholders.
+        plain: The loggers that only pass their records on. ``_store()`` finds a handler that is added to one.
         others: The other loggers, each with its ``propagate`` and its handlers.
         outputs: The project's handlers, each with its filters.
+        placeholders: The placeholders by name. A new logger that replaces one leaves ``count`` the same.
     """
 
-    entries: list[object]
+    count: int = -1
     plain: list[logging.Logger] = field(default_factory=list)
     others: list[tuple[logging.Logger, bool, list[logging.Handler]]] = field(default_factory=list)
     outputs: list[tuple[logging.Handler, list[Any]]] = field(default_factory=list)
+    placeholders: dict[str, object] = field(default_factory=dict)
 
     def is_current(self) -> bool:
-        # This may run before every job, and generators are slower.
+        # This runs before every job, and generators are slower.
         for logger in self.plain:
-            if logger.handlers or not logger.propagate:
+            if not logger.propagate:
                 return False
         for logger, propagate, handlers in self.others:
             if logger.handlers != handlers or logger.propagate is not propagate:
@@ -104,49 +106,25 @@ class _Configuration:
         for handler, filters in self.outputs:
             if handler.filters != filters:
                 return False
-        return self.entries == list(list_loggers().values())
+        return len(LOGGERS) == self.count and self.placeholders.items() <= LOGGERS.items()
 
 
-_installed: _Configuration | None = None
-#: A new object after each change that ``logging`` has reported, or ``None`` without ``watch()``.
-_last_change: object = None
-#: What ``install()`` last saw: that object, the number of loggers, the lists that are in use, and copies of those.
-_seen: tuple[object, int, list[list[Any]], list[list[Any]]] = (None, 0, [], [])
-
-
-def watch() -> None:
-    """Have ``logging`` report changes, so that ``install()`` need not read every logger before each run."""
-    if _last_change is None:
-        patch_logging(_note_change)
-        _note_change()
-
-
-def _note_change() -> None:
-    global _last_change
-    _last_change = object()
+_installed = _Configuration()
 
 
 def install() -> None:
     """Put the handler in place before a run, because imports and jobs can configure logging at any time."""
-    global _installed, _seen
-    change, count, lists, copies = _seen
-    # A list can't report an edit, so those that hold the handler, an output or a filter are compared.
-    if change and change is _last_change and count == count_loggers() and lists == copies:
-        return
-    change, found = _last_change, _installed
-    if not (found and found.is_current()):
-        _installed = found = _configure()
-    pairs: list[tuple[list[Any], list[Any]]] = [(one.filters, filters) for one, filters in found.outputs]
-    for logger, _, handlers in found.others:
-        if HANDLER in handlers or any(map(_is_output, handlers)):
-            pairs.append((logger.handlers, handlers))
-    _seen = (change, len(found.entries), [live for live, _ in pairs], [copy for _, copy in pairs])
+    global _installed
+    if not _installed.is_current():
+        _installed = _configure()
 
 
 def _configure() -> _Configuration:
-    found = _Configuration(list(list_loggers().values()))
-    for logger in [logging.root, *found.entries]:
+    entries = list_loggers()
+    found = _Configuration(len(entries))
+    for name, logger in [("", logging.root), *entries.items()]:
         if not isinstance(logger, logging.Logger):
+            found.placeholders[name] = logger
             continue
         propagate = logger.propagate
         if propagate and logger.parent and not logger.handlers:
@@ -157,18 +135,12 @@ def _configure() -> _Configuration:
         if handlers != logger.handlers:
             logger.handlers = handlers.copy()  # Another thread may be iterating over the old list.
         found.others.append((logger, propagate, handlers))
-        found.outputs += ((handler, _add_filter(handler)) for handler in filter(_is_output, others))
+        for handler in filter(_is_output, others):
+            if not _has_filter(handler):
+                kept = [one for one in handler.filters if not isinstance(one, _RecordingFilter)]
+                handler.filters = [*kept, _RecordingFilter(handler)]
+            found.outputs.append((handler, list(handler.filters)))
     return found
-
-
-def _add_filter(handler: logging.Handler) -> list[Any]:
-    """Make a ``_RecordingFilter`` the last filter of a handler, and return a copy of its filters."""
-    filters = list(handler.filters)
-    if not _has_filter(handler):
-        filters = [one for one in filters if not isinstance(one, _RecordingFilter)]
-        filters.append(_RecordingFilter(handler))
-        handler.filters = filters.copy()
-    return filters
 
 
 def _has_filter(handler: logging.Handler) -> bool:
@@ -193,10 +165,6 @@ def bypass_handlers(logger: logging.Logger) -> logging.Logger:
 @cache
 def _subclass(base: type[logging.Logger]) -> type[logging.Logger]:
     class StandIn(base):  # type: ignore[valid-type,misc]
-        __setattr__ = (
-            object.__setattr__
-        )  # It is not part of the configuration, so it has no changes to report.
-
         # A handler would not do, because error trackers wrap the base class's method to see every record.
         def callHandlers(self, record: logging.LogRecord) -> None:  # noqa: N802
             _store(record)
@@ -206,7 +174,8 @@ def _subclass(base: type[logging.Logger]) -> type[logging.Logger]:
 
 def _store(record: logging.LogRecord) -> None:
     run = active_run()
-    if not (run and run.log) or _thread.is_copying:
+    log = run and run.log
+    if run is None or not log or _thread.is_copying:
         return
     logger = logging.getLogger(record.name)
     # A handler may log while it writes, so some of the notes can be about the record that it is writing.
@@ -217,9 +186,10 @@ def _store(record: logging.LogRecord) -> None:
         try:
             _thread.is_copying = True
             handlers = list(filter(_is_output, _list_handlers(logger)))
-            if _last_change and (_is_stored_twice(logger) or not all(map(_has_filter, handlers))):
-                _note_change()  # A handler was put directly in a list that install() doesn't compare.
-            run.log.add(_build_message(record, render(record, handlers, delivered)))
+            unwatched = [handler for handler in handlers if not _has_filter(handler)]
+            if unwatched or _is_stored_twice(logger):
+                _installed.count = -1  # install() must look at every logger again.
+            log.add(run, _build_message(record, render(record, handlers, delivered, unwatched)))
         finally:
             _thread.is_copying = False
 

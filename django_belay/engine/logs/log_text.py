@@ -41,12 +41,19 @@ class Text(NamedTuple):
     is_formatted: bool = False
 
 
-def render(record: logging.LogRecord, handlers: Sequence[logging.Handler], delivered: list[Delivery]) -> Text:
+def render(
+    record: logging.LogRecord,
+    handlers: Sequence[logging.Handler],
+    delivered: list[Delivery],
+    unwatched: Sequence[logging.Handler],
+) -> Text:
     """Return a record's masked text, without changing the record.
 
-    ``delivered`` has those of its logger's ``handlers`` that have written it.
+    ``delivered`` has those of its logger's ``handlers`` that have written it. The ``unwatched`` ones may have too.
     """
     try:
+        if delivered and unwatched:
+            delivered = [*delivered, *_apply_filters(record, unwatched)]
         original = _list_parts(record)
         for handler, filtered in _follow_queues(delivered or _apply_filters(record, handlers)):
             parts = original if filtered is record else _list_parts(filtered)

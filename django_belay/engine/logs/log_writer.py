@@ -1,18 +1,17 @@
-"""Store the logs of running jobs, for ``JOB_LOGS``.
+"""Store the logs of jobs, for ``JOB_LOGS``.
 
-A job only appends to a buffer. One thread per worker process writes the buffers of all its jobs together, through
-the worker's storage, so a job's rollback cannot undo a write. Each write replaces the job's whole tail, which makes
-it safe to repeat. It needs the job's lease, so a run waits for its last write before it submits its ack.
+A job only appends to a buffer, which its first message creates. When the run ends, its log goes with its ack. One thread
+per worker process writes the logs of longer runs meanwhile, through the worker's storage, so a job's rollback cannot undo
+a write. Each write replaces the job's whole tail, which makes it safe to repeat, and needs the job's lease.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from django_belay.contract.encryption import Key, encrypt
 from django_belay.contract.job import JSON, Lease
@@ -28,185 +27,160 @@ from django_belay.storage.base import Storage
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
 INTERVAL_S = 2.0
 BYTES_PER_S: Final = 6_500
-#: The longest that a run waits for its last write.
-CLOSE_S = 5.0
-#: The delay before another attempt at a last write.
-RETRY_S: Final = 0.05
 MAX_BATCH_BYTES: Final = 262_144
 #: The number of tails in one read.
 MAX_READ: Final = 32
 _NO_LINES: Final = Tail()
 
 
-class BufferedLog:
+class EncodedLog(NamedTuple):
+    """A job's tail as it is stored, and its approximate size in bytes."""
+
+    payload: JSON
+    size: int
+
+
+class _Buffer:
     """The messages of one run. Each job of a chunk gets all of them, within its share of the size limit.
 
     Attributes:
         earlier: The tail that earlier runs left, by job ID, once it is known.
         due_at: The monotonic time of the next write, unless the run finishes first.
-        closed: Exists once the run has finished, and is set after its last write.
-        has_failed: Whether that write has raised an exception. It is then tried once more.
     """
 
-    __slots__ = ("_lines", "_writer", "closed", "due_at", "earlier", "has_failed", "is_secret", "leases")
+    __slots__ = ("due_at", "earlier", "is_secret", "leases", "lines")
 
-    def __init__(self, writer: LogWriter, run: Run) -> None:
-        # Every run calls this, and most log nothing, so it avoids loops, properties and costly containers.
-        if type(run) is ChunkRun:
-            self.leases: Sequence[Lease] = run.leases
-            self.earlier = {member.job.id: _NO_LINES for member in run.members if member.is_first}
-        else:
-            self.leases = (run.lease,)
-            self.earlier = {run.job.id: _NO_LINES} if run.is_first else {}
-        self.due_at = run.created_at + INTERVAL_S
-        self.closed: threading.Event | None = None
-        self.has_failed = False
+    def __init__(self, run: Run) -> None:
+        members = run.members if type(run) is ChunkRun else [run]
+        self.leases = run.leases
+        self.earlier = {member.job.id: _NO_LINES for member in members if member.is_first}
+        self.due_at = run.started_at + INTERVAL_S
         self.is_secret = has_secrets(run.job, run.definition)
-        self._writer = writer
-        self._lines: list[LogLine] = []
-
-    @property
-    def is_empty(self) -> bool:
-        return not self._lines
-
-    def add(self, message: LogMessage) -> None:
-        # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
-        if self.closed is None:
-            self._lines.append(LogLine(self._writer.clock.now(), 0, message))
-            del self._lines[: -MAX_LINES - 1]  # The extra line shows that some were dropped.
-            self._writer.changed[self] = None
-
-    def close(self) -> None:
-        if self._lines and self.closed is None:
-            self._writer.finish(self)
+        self.lines: list[LogLine] = []
 
     def build_tails(self) -> dict[Lease, Tail]:
         """Return the tail of each job to which this run has added something."""
-        own = trim(self._lines.copy(), MAX_BYTES // len(self.leases))
+        own = trim(self.lines.copy(), MAX_BYTES // len(self.leases))
         tails = {}
         for lease in self.leases:
             earlier = self.earlier[lease.job_id]
-            lines = tuple(LogLine(line.at, lease.attempt, line.message) for line in own.lines)
-            tail = earlier.extend(Tail(lines, own.is_truncated))
-            if tail != earlier:
+            lines = tuple([LogLine(line.at, lease.attempt, line.message) for line in own.lines])
+            tail = Tail(lines, own.is_truncated)
+            if earlier is _NO_LINES or (tail := earlier.extend(tail)) != earlier:
                 tails[lease] = tail
         return tails
 
 
 class LogWriter:
-    """Writes logs when a thread calls ``run_once()``. Without ``has_thread``, each run writes as it finishes.
+    """Keeps the logs of a process's runs, and writes those that are due when a thread calls ``run_once()``.
 
     Attributes:
-        changed: The logs that have unwritten messages.
-        open: Returns the log of a run.
+        on_closed: Takes the logs of a run that has ended, before its acks are submitted. By default, it writes them.
     """
 
-    def __init__(
-        self, storage: Storage, clock: Clock, keys: Sequence[Key] = (), *, has_thread: bool = False
-    ) -> None:
-        self.clock = clock
-        self.open = partial(BufferedLog, self)
-        self.changed: dict[BufferedLog, None] = {}
+    def __init__(self, storage: Storage, clock: Clock, keys: Sequence[Key] = ()) -> None:
+        self.on_closed: Callable[[Mapping[Lease, EncodedLog]], object] = self.write
         self._storage = storage
+        self._clock = clock
         self._keys = keys
-        self._has_thread = has_thread
+        self._changed: dict[_Buffer, None] = {}
         self._woken = threading.Event()
-        self._writing_since: float | None = None
         self._is_failing = False
+
+    def add(self, run: Run, message: LogMessage) -> None:
+        # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
+        if run.log_buffer is None:
+            created = _Buffer(run)
+            run.log_buffer = run.log_buffer or created  # Another of its threads may have been faster.
+        buffer = run.log_buffer
+        buffer.lines.append(LogLine(self._clock.now(), 0, message))
+        del buffer.lines[: -MAX_LINES - 1]  # The extra line shows that some were dropped.
+        self._changed[buffer] = None
+
+    def may_block(self, run: Run) -> bool:
+        buffer = run.log_buffer
+        return buffer is not None and (buffer.is_secret or not run.is_first)
+
+    def close(self, run: Run) -> None:
+        if buffer := run.log_buffer:
+            self._changed.pop(buffer, None)
+            try:
+                self.on_closed(self._encode([buffer]))
+            except Exception as error:
+                self.report(error)
 
     def wake(self) -> None:
         self._woken.set()
 
     def write_soon(self) -> None:
         """Make all unwritten messages due, without waiting for the write."""
-        for log in self.changed.copy():
-            log.due_at = 0.0
+        for buffer in self._changed.copy():
+            buffer.due_at = 0.0
         self.wake()
-
-    def finish(self, log: BufferedLog) -> None:
-        """Close a log and write it. Do not wait for a storage that has stopped responding."""
-        log.closed = threading.Event()
-        if self._has_thread:
-            self.changed[log] = None
-            self.wake()
-            deadline = (self._writing_since or monotonic()) + CLOSE_S
-            log.closed.wait(deadline - monotonic())
-        else:
-            self._write([log])
-        self.changed.pop(log, None)
 
     def run_once(self) -> None:
         """Wait briefly, and write the logs that are due."""
-        is_awaited = any(log.closed for log in self.changed.copy())
-        self._woken.wait(RETRY_S if is_awaited else INTERVAL_S / 4)
+        self._woken.wait(INTERVAL_S / 4)
         self._woken.clear()
-        due = [log for log in self.changed.copy() if log.closed or log.due_at <= monotonic()]
-        if due:
-            self._write(due)
-
-    def _write(self, logs: Sequence[BufferedLog]) -> None:
-        last = {log: log.closed for log in logs if log.closed}
-        self._writing_since = monotonic()
-        for log in logs:
-            self.changed.pop(log, None)
-            log.due_at = self._writing_since + INTERVAL_S
+        now = monotonic()
+        due = [buffer for buffer in self._changed.copy() if buffer.due_at <= now]
+        for buffer in due:
+            self._changed.pop(buffer, None)
+            buffer.due_at = now + INTERVAL_S
         try:
-            unwritten = self._store(logs)
+            locked = self.write(self._encode(due))
+            due = [buffer for buffer in due if any(lease.job_id in locked for lease in buffer.leases)]
         except Exception as error:
-            if not self._is_failing:  # The exception's message could quote the lines.
-                worker_log.warning("Could not store job logs (%s); some may be lost.", type(error).__name__)
-            self._is_failing = True
-            unwritten = {log for log in logs if not log.has_failed}
-            for log in last:
-                log.has_failed = True
-        else:
-            self._is_failing = False
-        finally:
-            self._writing_since = None
-        for log in logs:
-            # A log that was closed during the write needs another.
-            if log in unwritten or (log.closed and log not in last):
-                self.changed[log] = None
-            elif log in last:
-                last[log].set()
+            self.report(error)
+        self._changed.update(dict.fromkeys(due))
 
-    def _store(self, logs: Sequence[BufferedLog]) -> set[BufferedLog]:
-        """Write the tails of logs, and return the logs of the jobs that were locked."""
-        self._read_earlier(logs)
-        tails: dict[Lease, Tail] = {}
-        payloads: dict[Lease, JSON] = {}
-        for log in logs:
-            own = log.build_tails()
-            size = sum(tail.size for tail in own.values())
-            log.due_at = max(log.due_at, monotonic() + size / BYTES_PER_S)
-            with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
-                payloads |= {lease: self._encode(tail, log) for lease, tail in own.items()}
-                tails |= own
+    def write(self, logs: Mapping[Lease, EncodedLog]) -> set[int]:
+        """Store logs, and return the IDs of the jobs that were skipped because they are locked."""
         locked: set[int] = set()
-        for leases in _split(tails):
-            batch = [payloads[lease] for lease in leases]
-            locked.update(self._storage.put_logs(leases, batch, now=self.clock.now()))
-        return {log for log in logs if any(lease.job_id in locked for lease in log.leases)}
+        for leases in _split(logs):
+            payloads = [logs[lease].payload for lease in leases]
+            locked.update(self._storage.put_logs(leases, payloads, now=self._clock.now()))
+            self._is_failing = False
+        return locked
 
-    def _encode(self, tail: Tail, log: BufferedLog) -> JSON:
-        return encrypt(dumps(tail.encode()), self._keys) if log.is_secret else tail.encode()
+    def report(self, error: Exception) -> None:
+        """Warn of the first of a series of failures. The exception's message could quote the lines."""
+        if not self._is_failing:
+            self._is_failing = True
+            worker_log.warning("Could not store job logs (%s); some may be lost.", type(error).__name__)
 
-    def _read_earlier(self, logs: Sequence[BufferedLog]) -> None:
-        unread = [(log, one.job_id) for log in logs for one in log.leases if one.job_id not in log.earlier]
+    def _encode(self, buffers: Sequence[_Buffer]) -> dict[Lease, EncodedLog]:
+        self._read_earlier(buffers)
+        logs = {}
+        for buffer in buffers:
+            size = 0
+            for lease, tail in buffer.build_tails().items():
+                with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
+                    payload = encrypt(dumps(tail.encode()), self._keys) if buffer.is_secret else tail.encode()
+                    logs[lease] = EncodedLog(payload, tail.size)
+                    size += logs[lease].size
+            buffer.due_at = max(buffer.due_at, monotonic() + size / BYTES_PER_S)
+        return logs
+
+    def _read_earlier(self, buffers: Sequence[_Buffer]) -> None:
+        unread = [
+            (one, lease.job_id) for one in buffers for lease in one.leases if lease.job_id not in one.earlier
+        ]
         for start in range(0, len(unread), MAX_READ):
             batch = unread[start : start + MAX_READ]
             payloads = self._storage.get_logs([job_id for _, job_id in batch])
-            for (log, job_id), payload in zip(batch, payloads, strict=True):
-                log.earlier[job_id] = Tail.decode(payload, self._keys)
+            for (buffer, job_id), payload in zip(batch, payloads, strict=True):
+                # Another thread may have read the tail and then added this run's lines to the stored one.
+                buffer.earlier.setdefault(job_id, Tail.decode(payload, self._keys))
 
 
-def _split(tails: dict[Lease, Tail]) -> Iterator[list[Lease]]:
-    """Yield the leases whose tails to send in each request."""
+def _split(logs: Mapping[Lease, EncodedLog]) -> Iterator[list[Lease]]:
+    """Yield the leases whose logs to send in each request."""
     batch: list[Lease] = []
     size = 0
-    for lease, tail in tails.items():
+    for lease, log in logs.items():
         batch.append(lease)
-        size += tail.size
+        size += log.size
         if size >= MAX_BATCH_BYTES:
             yield batch
             batch, size = [], 0

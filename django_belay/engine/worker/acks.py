@@ -14,23 +14,22 @@ from datetime import datetime
 from itertools import zip_longest
 
 from django_belay.contract.backoff import ExponentialBackoff
-from django_belay.contract.job import Lease, LeaseKey
-from django_belay.contract.outcome import Awaiting, Frozen, Outcome, Retried, Snoozed
+from django_belay.contract.job import JSON, Lease, LeaseKey
+from django_belay.contract.outcome import Awaiting, Frozen, Outcome, Retried, Snoozed, Succeeded
 from django_belay.engine.clock import Clock
 from django_belay.engine.hooks import StoredOutcome
+from django_belay.engine.logs.log_writer import EncodedLog, LogWriter
 from django_belay.engine.outage import is_disk_full
 from django_belay.engine.telemetry import describe_outage, format_count, worker_log
-from django_belay.exceptions import Contended, Unavailable
+from django_belay.exceptions import Contended, StatementTimeout, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
-from django_belay.utils import cores
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
-#: Under load, wait this long for more acks, because each group costs a commit. Without a backlog, only simple acks
-#: wait. With one, those are already grouped, and only the others wait, because the worker has jobs to run meanwhile.
-GATHER_S = 0.002
-#: The longest that an ack is deferred during a backlog.
-DEFER_S = 0.01
+#: The longest that an ack waits for the next claim. Writing it takes part of the 25 ms that the manual allows.
+DEFER_S = 0.02
+#: An ack whose result and log are larger than this would delay a claim.
+MAX_DEFERRED_BYTES = 16_384
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 MIN_RETRY_S = 5.0
 
@@ -51,13 +50,14 @@ class AckWriter:
     are retried for ``retry_s``, or without limit while the journal's disk is full. A rejected ack is replaced
     by a failure ack, and dropped if that is rejected too. It does not delay other acks.
 
-    While there is a backlog, simple acks are deferred, to form larger groups or to go with the next claim.
+    While there is a backlog, simple acks are deferred, so that they and their logs go with the next claim.
     """
 
     def __init__(
         self,
         storage: Storage,
         clock: Clock,
+        logs: LogWriter,
         *,
         retry_s: float,
         simplify: Callable[[Ack, Exception], Ack],
@@ -68,6 +68,9 @@ class AckWriter:
     ) -> None:
         self._storage = storage
         self._clock = clock
+        self._log_writer = logs
+        self._logs: dict[Lease, EncodedLog] = {}  # Those that must be stored with an ack, or before it.
+        logs.on_closed = self._logs.update
         self._retry_s = retry_s
         self._simplify = simplify
         self._on_done = on_done
@@ -86,7 +89,6 @@ class AckWriter:
         self._retry_at = 0.0
         self._is_down = False
         self._is_disk_full = False
-        self._is_busy = False
         self._deferred: list[Ack] = []
         self._is_deferring = False
         self._write_at = 0.0
@@ -95,17 +97,24 @@ class AckWriter:
         """Queue an ack without waiting for it to be written."""
         key = ack.lease.key
         # A job that waits for its ack keeps its slot, so no claim would follow.
-        can_wait = ack.is_simple and key not in self._awaited
+        can_wait = ack.is_simple and key not in self._awaited and self._measure(ack) <= MAX_DEFERRED_BYTES
         with self._unwritten_lock:
             self._unwritten[key] = ack
             if can_wait and self._is_deferring and len(self._deferred) < MAX_GROUP_SIZE:
                 self._deferred.append(ack)
                 if len(self._deferred) == 1:
-                    self._write_at = time.monotonic() + DEFER_S
-                    self.wake()
+                    now = time.monotonic()
+                    is_due_to_wake, self._write_at = self._write_at > now, now + DEFER_S
+                    if not is_due_to_wake:
+                        self.wake()
                 return
         self._inbox.append(ack)
         self.wake()
+
+    def _measure(self, ack: Ack) -> int:
+        size = len(ack.outcome.result or b"") if type(ack.outcome) is Succeeded else 0
+        log = self._logs.get(ack.lease) if self._logs else None
+        return size + log.size if log else size
 
     def set_deferring(self, is_deferring: bool) -> None:
         """Start or stop keeping simple acks for up to ``DEFER_S``."""
@@ -118,6 +127,30 @@ class AckWriter:
         with self._unwritten_lock:
             acks, self._deferred = self._deferred, []
         return acks
+
+    def get_logs(self, acks: Sequence[Ack]) -> dict[Lease, JSON]:
+        """Return the logs to store with these acks."""
+        if not self._logs:
+            return {}
+        return {ack.lease: log.payload for ack in acks if (log := self._logs.get(ack.lease))}
+
+    def write_logs(self, acks: Sequence[Ack]) -> set[int]:
+        """Store the logs of acks that no claim takes, and return the IDs of the jobs that are locked.
+
+        Only an outage is raised. After any other failure, the acks go without their logs.
+        """
+        logs = {ack.lease: log for ack in acks if (log := self._logs.get(ack.lease))}
+        locked: set[int] = set()
+        try:
+            locked = self._log_writer.write(logs)
+        except Exception as error:
+            if isinstance(error, Unavailable) and not isinstance(error, Contended | StatementTimeout):
+                raise
+            self._log_writer.report(error)
+        for lease in logs:
+            if lease.job_id not in locked:
+                self._logs.pop(lease, None)
+        return locked
 
     def complete(self, acks: Sequence[Ack], results: Sequence[AckResult | None]) -> None:
         """Record the results of deferred acks, and queue those without a result for the writer thread."""
@@ -185,7 +218,7 @@ class AckWriter:
     def _queue_overdue(self) -> float:
         """Queue the deferred acks if their time is up. Return the seconds until the next check."""
         with self._unwritten_lock:
-            if self._deferred and (wait_s := self._write_at - time.monotonic()) > 0:
+            if (wait_s := self._write_at - time.monotonic()) > 0:  # Even if a claim has taken them.
                 return wait_s
             overdue, self._deferred = self._deferred, []
         self.complete(overdue, ())
@@ -196,13 +229,9 @@ class AckWriter:
         if self._delayed:
             wait_s = min(wait_s, max(self._retry_at - time.monotonic(), 0.001))
         if not self._inbox:
-            cores.wait(self._woken.wait, wait_s)
-        if self._inbox and self._is_busy and self._inbox[0].is_simple != self._is_deferring:
-            time.sleep(GATHER_S)
+            self._woken.wait(wait_s)
         self._woken.clear()
-        group = [self._inbox.popleft() for _ in range(min(len(self._inbox), MAX_GROUP_SIZE))]
-        self._is_busy = len(group) > 1
-        return group
+        return [self._inbox.popleft() for _ in range(min(len(self._inbox), MAX_GROUP_SIZE))]
 
     def _send_delayed(self) -> None:
         with self._lock:
@@ -214,9 +243,14 @@ class AckWriter:
             self._send(current)
 
     def _send(self, entries: list[_Delayed]) -> None:
-        acks = [entry.ack for entry in entries]
         try:
-            results = self._storage.ack_group(acks, now=self._clock.now())
+            if self._logs and (locked := self.write_logs([entry.ack for entry in entries])):
+                self._delay(
+                    [one for one in entries if one.ack.lease.job_id in locked], min_retry_s=MIN_RETRY_S
+                )
+                self._retry_at = time.monotonic() + self._contention_backoff.next_s()
+                entries = [one for one in entries if one.ack.lease.job_id not in locked]
+            results = self._storage.ack_group([entry.ack for entry in entries], now=self._clock.now())
         except AckGroupError as error:
             self._mark_written(entries, error.results)
             self._handle_group_error(entries, error)
@@ -294,7 +328,13 @@ class AckWriter:
                     self._unwritten.pop(key := lease.key, None)
                     if dropped := self._awaited.pop(key, None):
                         dropped.set_result(None)
+            self.drop_logs(leases)
             self._on_done(leases)
+
+    def drop_logs(self, leases: Sequence[Lease]) -> None:
+        """Forget the logs of jobs whose acks have been written, or that have none."""
+        for lease in leases if self._logs else ():
+            self._logs.pop(lease, None)
 
     def _handle_rejection(self, entry: _Delayed, error: Exception) -> None:
         """Replace a rejected ack with a simpler failure ack, or drop it if none is left to try."""

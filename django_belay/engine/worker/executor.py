@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections import deque
 from collections.abc import Sequence
-from queue import SimpleQueue
+from functools import partial
 
 from django_belay.contract.job import LeaseKey
 from django_belay.engine.chunk_run import ChunkRun
@@ -23,21 +22,17 @@ from django_belay.engine.worker.async_executor import AsyncExecutor
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.successors import Successors
+from django_belay.engine.worker.threads import Threads
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import Timeout
 from django_belay.storage.base import Ack
-from django_belay.utils import cores
 
 # An event loop that is unresponsive for this long is considered blocked.
 BLOCKED_S = 1.0
 
 
 class Executor:
-    """Runs jobs in lazily started threads and passes their outcomes to the ack writer.
-
-    Only one idle thread is woken at a time. It wakes the next before it starts a job, so no job waits for
-    another, but one thread runs a burst of short jobs without thread switches.
-    """
+    """Runs jobs in lazily started threads and passes their outcomes to the ack writer."""
 
     def __init__(
         self,
@@ -55,10 +50,8 @@ class Executor:
         self._leases = leases
         self._slots = slots
         self._watchdog = watchdog
-        self._queued: deque[Run] = deque()
-        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # False makes a thread exit.
-        self._is_waking = False
-        self._threads: list[threading.Thread] = []
+        self._threads = Threads(self._execute, on_exit=partial(call_hook, services.hooks.thread_ended))
+        self.wait_for_starts = self._threads.wait_for_starts
         self._threads_lock = threading.Lock()
         self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
@@ -76,25 +69,21 @@ class Executor:
         key = run.lease.key
         self._active[key] = run
         run.observer = self._watchdog
-        timeout_s = run.definition.options.timeout
-        is_isolated = self.isolation is not None and isinstance(run, IsolatedRun)
-        if timeout_s is not None and not is_isolated:
-            self._watchdog.add(run, timeout_s)
         if isinstance(run, AsyncRun):
             self._async_runs[key] = run
+            self._start_timeout(run)
             self.event_loop.add(run)
         else:
-            self._queued.append(run)
+            self._threads.add(run)
 
     def start_queued(self) -> None:
         """Start the queued runs and the threads that they need. If that fails, the next call tries again."""
-        self._wake_thread()
         with self._threads_lock:
             try:
-                # First, so that a shortage of threads does not hold up async jobs.
-                self.event_loop.start_queued()
-                while len(self._threads) < self._threads_needed():
-                    self._add_thread()
+                try:  # First, so that a shortage of threads does not hold up async jobs.
+                    self.event_loop.start_queued()
+                finally:
+                    self._threads.start(self._threads_needed())
             except (RuntimeError, OSError) as error:  # A system limit was reached.
                 if not self._lacks_threads:
                     self._lacks_threads = True
@@ -164,55 +153,27 @@ class Executor:
 
     def stop_threads(self) -> None:
         """Make each thread exit as soon as it is idle."""
-        for _ in self._threads:
-            self._wakeups.put(False)
+        self._threads.stop()
         self.event_loop.stop()
 
     def join(self, timeout_s: float) -> bool:
         """Wait for the threads and return whether they have all exited."""
-        for thread in self._threads:
-            thread.join(timeout_s)
-            if thread.is_alive():
-                return False
-        return self.event_loop.join()
+        return self._threads.join(timeout_s) and self.event_loop.join()
 
-    def _add_thread(self) -> None:
-        # Use daemon threads, so that a hung job cannot keep a stopping process alive.
-        name = f"belay-job-{len(self._threads) + 1}"
-        thread = threading.Thread(target=self._work, name=name, daemon=True)
-        thread.start()
-        self._threads.append(thread)
+    def _start_timeout(self, run: Run) -> None:
+        if (timeout_s := run.definition.options.timeout) is not None:
+            self._watchdog.add(run, timeout_s)
 
-    def _wake_thread(self) -> None:
-        if self._queued and not self._is_waking:
-            self._is_waking = True
-            self._wakeups.put(True)
-
-    def _work(self) -> None:
-        try:
-            while cores.wait(self._wakeups.get):
-                self._is_waking = False
-                while self._run_next():
-                    pass
-        finally:
-            call_hook(self._services.hooks.thread_ended)
-
-    def _run_next(self) -> bool:
-        """Run the first queued job, and return whether there was one."""
-        try:
-            run = self._queued.popleft()
-        except IndexError:
-            return False
-        self._wake_thread()
+    def _execute(self, run: Run) -> None:
         try:
             if isinstance(run, IsolatedRun) and self.isolation is not None:
                 acks = self.isolation.execute(run)
             else:
+                self._start_timeout(run)
                 acks = self._runner.execute_all(run)
         except BaseException as error:
             acks = self._on_error(run, error)
         self._on_finished(run, acks)
-        return True
 
     def _on_error(self, run: Run, error: BaseException) -> list[Ack]:
         """Submit and return the acks of a run in which the engine has failed. This may block."""
@@ -228,6 +189,7 @@ class Executor:
                 worker_log.exception("Could not end job %s; leaving its lease to expire.", member.job.id)
             else:
                 self._services.rollups.count_failure(member.job, type(acks[-1].outcome))
+        run.close_log()
         self._acks.submit(acks, wait=False)
         return acks
 
@@ -246,7 +208,9 @@ class Executor:
         self._async_runs.pop(key, None)
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
-            self._leases.release([lease for lease in run.leases if lease.job_id not in acked])
+            lost = [lease for lease in run.leases if lease.job_id not in acked]
+            self._acks.drop_logs(lost)
+            self._leases.release(lost)
         if has_successor:
             self._slots.pass_on()
         else:

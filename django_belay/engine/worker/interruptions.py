@@ -29,7 +29,7 @@ class Interruptions:
     def run_once(self) -> None:
         active, before = self._executor.active(), monotonic() - MIN_AGE_S
         self._found.intersection_update(active)
-        runs = [run for run in active if run.created_at < before and run not in self._found]
+        runs = [run for run in active if run.started_at < before and run not in self._found]
         tasks = {
             run: run.definition.extension.get_revocation_signal(run.job)
             for run in active

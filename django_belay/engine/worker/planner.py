@@ -86,7 +86,7 @@ class Round:
 
 
 class Planner:
-    """Divides the free slots among the queues. Except for ``has_room()``, its caller must hold the producer's lock.
+    """Divides the free slots among the queues. Except for ``has_room()``, only the claim loop may use it.
 
     Attributes:
         rounds: The number of rounds that have been planned.

@@ -96,9 +96,11 @@ class WorkerProcess:
         self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
         self.leases = LeaseTracker(self._send)
         self.watchdog.on_postponed = self.leases.extend
+        self._logs = LogWriter(services.storage, services.clock, services.options.encryption_keys)
         self.acks = AckWriter(
             services.storage,
             services.clock,
+            self._logs,
             retry_s=self._options.ack_retry_s,
             simplify=partial(build_fallback_ack, services),
             on_done=self._acks_done,
@@ -106,10 +108,7 @@ class WorkerProcess:
             on_released=self._poke,
             on_due_later=lambda due: self.slots.poke_in((due - services.clock.now()).total_seconds()),
         )
-        self._logs = LogWriter(
-            services.storage, services.clock, services.options.encryption_keys, has_thread=True
-        )
-        runner = Runner(services, self.acks.submit, self._logs.open)
+        runner = Runner(services, self.acks.submit, self._logs)
         self.executor = Executor(
             services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watchdog=self.watchdog
         )
@@ -130,10 +129,6 @@ class WorkerProcess:
         self.producer.report_alive = self._send_status
         self.in_place_waits.has_room = self.producer.planner.has_room
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
-        self._claim_loops = [self._claim_loop] + [
-            Loop("refill", self.producer.refill_once, wake=self.producer.refills.close)
-            for _ in range(0 if once else self.producer.refills.threads)
-        ]
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._log_loop = Loop("log", self._logs.run_once, wake=self._logs.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
@@ -182,8 +177,7 @@ class WorkerProcess:
             kinds = [hash_kind(name) for one in self._services.registry for name in (one.kind, *one.aliases)]
             queues = {name: queue.limit for name, queue in self._services.options.queues.items()}
             self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds, "queues": queues})
-            for loop in self._claim_loops:
-                loop.start()
+            self._claim_loop.start()
         while not self._stop.wait(1.0):
             self._check_loops()
             call_hook(guard.look)
@@ -201,7 +195,7 @@ class WorkerProcess:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
         self.executor.successors.close()
         self._stop.set()  # First, so that _check_loops() does not report the loops.
-        for loop in (*self._claim_loops, self._wait_loop):
+        for loop in (self._claim_loop, self._wait_loop):
             loop.stop()
 
     def leave(self, grace_s: float | None) -> None:
@@ -304,7 +298,7 @@ class WorkerProcess:
 
     def _check_loops(self) -> None:
         self._check_event_loop()
-        for loop in (*self._claim_loops, self._ack_loop, self._timeout_loop, self._wait_loop):
+        for loop in (self._claim_loop, self._ack_loop, self._timeout_loop, self._wait_loop):
             if not loop.is_alive and not self._stop.is_set():
                 # Loops catch their own errors, so the process cannot recover from one that has died.
                 worker_log.critical(
@@ -413,13 +407,13 @@ class WorkerProcess:
 
     def _wait_for_jobs(self) -> bool:
         """Wait until all jobs are finished and acked, and return whether that happened in time."""
-        while self._is_claiming() or self.executor.active() or self.acks.pending:
+        while self._claim_loop.is_alive or self.executor.active() or self.acks.pending:
             if time.monotonic() >= self._deadline:
                 return False
-            if self.executor.is_stalled() and not self.acks.pending and not self._is_claiming():
+            if self.executor.is_stalled() and not self.acks.pending and not self._claim_loop.is_alive:
                 return False
             self.executor.start_queued()
-            if not self._is_claiming():
+            if not self._claim_loop.is_alive:
                 self.producer.ahead.release_overdue(timeout_s=0)
                 self.producer.start_due(all_=True)
                 self._report_occupied_slots()
@@ -428,9 +422,6 @@ class WorkerProcess:
             time.sleep(0.02)
         self._report_occupied_slots()
         return True
-
-    def _is_claiming(self) -> bool:
-        return any(loop.is_alive for loop in self._claim_loops)
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
@@ -449,6 +440,8 @@ class WorkerProcess:
             worker_log.info("Released %s for another worker to run.", format_count(len(leases), "job"))
             self.leases.release(leases)
         if acks:
+            with suppress(Unavailable):
+                self.acks.write_logs(acks)
             self._write_at_shutdown(storage.ack_group, acks, "store the outcome of")
 
     def _write_at_shutdown(self, write: Callable[..., object], items: Sequence[Any], action: str) -> bool:

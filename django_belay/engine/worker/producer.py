@@ -1,8 +1,11 @@
 """The claim loop, which fills a worker process's free slots with jobs (§6).
 
-The loop works in rounds. In each, ``Planner`` divides the free slots, and the loop claims and starts that many jobs.
-The loop then waits for the event that makes another round worthwhile: a free slot if there is a backlog, and
-otherwise a notification or the next poll.
+The loop works in rounds. In each, ``Planner`` divides the free slots, and the loop claims and starts that many jobs. The
+same storage call writes the simple acks and the logs of the jobs that have finished.
+
+A claim costs almost as much for one job as for ten, so the next round waits until few claimed jobs are unstarted. It
+then waits for the event that makes it worthwhile: a free slot if there is a backlog, and otherwise a notification or
+the next poll.
 
 A *limited* queue has a limit that all workers share, such as a rate limit. A claim from it takes the queue's
 lock, so one storage call claims from at most one limited queue. The same call claims from all unlimited queues,
@@ -15,20 +18,16 @@ limited. The last claim from ``api`` returned jobs, and ``export`` was empty.
 2. The first call claims three jobs from ``mail`` and three from ``api``, and checks ``export``. The six jobs start.
 3. The check found a due job, so a second call locks ``export`` and claims it. Had the queue still been empty, the
    round would have taken one call.
-4. ``mail`` and ``api`` filled their shares and probably have more jobs, so the next round begins as soon as a job
-   finishes.
-
-Rounds run one at a time, under a lock. While a backlog is limited by slots, ``Refills`` lets other threads run a
-round during this one's storage call, so that a free slot need not wait for the response.
+4. ``mail`` and ``api`` filled their shares and probably have more jobs, so the next round begins as soon as the
+   jobs have started and one has finished.
 """
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 
 from django_belay.contract.backoff import ExponentialBackoff, add_jitter
@@ -49,19 +48,15 @@ from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.held_slot_monitor import HeldSlotMonitor
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.planner import THROTTLE_PAUSE_S, Planner, Round
-from django_belay.engine.worker.refills import THREADS, Refills
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.successors import ClaimAhead
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
-from django_belay.utils import cores
 
-# The longest wait for short jobs to finish before the next claim from a backlog.
-MAX_CLAIM_DELAY_S = 0.01
-# The same, in a process that saturates the core to which it is bound.
-SATURATED_DELAY_S = 0.05
+# The longest wait for claimed jobs to start. There may be no thread for them.
+MAX_STARTS_S = 1.0
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
 # Step histories are prefetched if a claim contains at least this many resumed jobs.
@@ -105,14 +100,9 @@ class Producer:
         self.is_idle = False
         self.report_alive: Callable[[], object] = lambda: None
 
-        # Rounds. The thread that runs one holds the lock, except in _unlocked().
-        self._lock = threading.Lock()
         self._is_paused = False
         self._lead_check = LeadCheck(services.clock, services.storage.read_clock)
         self._idle_backoff = ExponentialBackoff(options.busy_poll_s, options.idle_poll_s)
-        self._has_parallel_writes = services.storage.capabilities.parallel_writes
-        self.refills = Refills(slots, threads=THREADS if self._has_parallel_writes else 0)
-
         self._jobs_in_lines: set[int] = set()  # Serial and debounced jobs, whose acks release the next job.
 
         self.chunks = ChunkCollector(max_wait_s=options.lease_ttl.total_seconds() / 2)
@@ -131,44 +121,29 @@ class Producer:
 
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
-        with self._lock:
-            self.ahead.release_overdue()
-            self._apply_releases()
-            self._start_successors()
-            self.start_due()
-            free = self._count_free_slots()
-            has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self.ahead.list_due())
-            if self._is_blocked() or not has_use_for_jobs:
-                self._held_slots.free()
-                self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
-                return
-            started_at = time.monotonic()
-            try:
-                if self.is_down:
-                    self._leave_time_to_renew()
-                round_ = self._run_round(free)
-            except Unavailable as error:
-                self._begin_outage(error)
-                self._pause(self._outage_backoff.next_s(), completions=0)
-                return
-            self._end_outage()
+        self.ahead.release_overdue()
+        self._apply_releases()
+        self._start_successors()
+        self.start_due()
+        free = self._count_free_slots()
+        has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self.ahead.list_due())
+        if self._is_blocked() or not has_use_for_jobs:
             self._held_slots.free()
-            if not self.ahead.list_due():
-                self._wait_after(round_, round_s=time.monotonic() - started_at)
-
-    def refill_once(self) -> None:
-        """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
-        if not self.refills.wait():
+            self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
             return
-        is_handled = False
-        with self._lock:
-            try:
-                is_handled = self._refill()
-            except Unavailable as error:
-                self._begin_outage(error)
-            finally:
-                if not is_handled:
-                    self._slots.poke()  # The claim loop may be asleep, and has not seen the free slots.
+        try:
+            if self.is_down:
+                self._leave_time_to_renew()
+            round_ = self._run_round(free)
+        except Unavailable as error:
+            self._begin_outage(error)
+            self._pause(self._outage_backoff.next_s(), completions=0)
+            return
+        self._end_outage()
+        self._held_slots.free()
+        self._executor.wait_for_starts(self._cut_to_next_chunk(MAX_STARTS_S))
+        if not self.ahead.list_due():
+            self._wait_after(round_)
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume claiming from all queues in this process."""
@@ -190,20 +165,6 @@ class Producer:
 
     # Running a round
 
-    def _refill(self) -> bool:
-        """Claim for the slots that have become free. Return false if the claim loop must take over."""
-        if not self.refills.is_on:
-            return False
-        if not self._apply_releases():
-            return True  # Another round has taken the slot.
-        free = self._count_free_slots()
-        if not free:
-            return True
-        round_ = self._run_round(free)
-        requested_all_slots = sum(round_.requested.values()) >= free
-        ran_out_of_jobs = requested_all_slots and round_.claimed.total() < free
-        return self.refills.is_on and not ran_out_of_jobs
-
     def _run_round(self, free: int) -> Round:
         """Claim and start jobs for ``free`` slots."""
         self._lead_check.run()
@@ -214,12 +175,10 @@ class Producer:
             return round_
 
         self._held_slots.advance_unwoken_jobs(round_.requested)
-        started_at = time.monotonic()
         try:
             jobs = self._claim_from_all_queues(round_)
         except BaseException:
             self._unconfirmed.append(round_.identity)
-            self.refills.turn_off()
             raise
         finally:
             for queue, runs in round_.ahead.items():
@@ -227,24 +186,15 @@ class Producer:
         self.planner.record_demand(round_)
         self._park_waiting_run_if_full()
 
-        # A refill reserves one slot per requested job, which would be wrong for a chunk.
-        serves_chunks = not round_.queues.keys().isdisjoint(self.planner.chunk_sizes)
-        is_backlog = round_.found_plain_backlog()
         if round_.claimed or round_.skipped_due_jobs():
             durations_s = self._executor.isolation.durations_s if self._executor.isolation else {}
-            self.ahead.plan(round_.claimed, jobs, durations_s, is_backlog=is_backlog)
-        can_overlap = is_backlog and not (
-            serves_chunks or self.ahead.counts or self._successors.list_queues()
-        )
-        self.refills.record_round(time.monotonic() - started_at, is_backlog=can_overlap)
+            self.ahead.plan(round_.claimed, jobs, durations_s, is_backlog=round_.found_plain_backlog())
         return round_
 
-    def _apply_releases(self) -> set[str]:
-        """Free the slots of the jobs that have finished, and return their queues."""
-        queues = self._slots.apply_releases()
-        if self.planner.end_throttling(queues):
+    def _apply_releases(self) -> None:
+        """Free the slots of the jobs that have finished."""
+        if self.planner.end_throttling(self._slots.apply_releases()):
             self._idle_backoff.reset()
-        return queues
 
     def _is_blocked(self) -> bool:
         """Return whether claiming is paused, either on request or because acks are not being written."""
@@ -310,49 +260,30 @@ class Producer:
     def _call_storage(
         self, round_: Round, unlimited: Sequence[str], limited: str | None, to_check: Sequence[str]
     ) -> Claimed:
-        """Send a claim, together with the deferred acks if that helps."""
+        """Send a claim, together with the deferred acks."""
         demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
         limited_demand = None if limited is None else self.planner.build_limited_demand(round_, limited)
 
-        # Acks make a claim slower. They are worth it if they make room under a limit, if no slot is waiting
-        # for the claim, or if the storage could not write them at the same time anyway.
-        sends_acks = limited is not None or bool(round_.ahead) or not self._has_parallel_writes
-        acks = self._acks.take_deferred() if sends_acks else []
+        acks = self._acks.take_deferred()
         if limited is not None and self._acks.pending > len(acks):
             self.planner.limits_await_acks = True
 
-        # A round is unconfirmed while it retries after contention, and another round would release its jobs.
-        may_overlap = self.refills.is_on and limited is None and not self._unconfirmed
         ack_results: Sequence[AckResult | None] = ()
         try:
-            with self._overlapping(round_.requested) if may_overlap else nullcontext():
-                ack_results, claimed = self._services.storage.ack_and_claim(
-                    acks,
-                    round_.identity,
-                    demands=demands,
-                    limited=to_check,
-                    limited_demand=limited_demand,
-                    now=round_.now,
-                )
+            ack_results, claimed = self._services.storage.ack_and_claim(
+                acks,
+                round_.identity,
+                logs=self._acks.get_logs(acks),
+                demands=demands,
+                limited=to_check,
+                limited_demand=limited_demand,
+                now=round_.now,
+            )
         finally:
             self._acks.complete(acks, ack_results)  # The ack writer sends those that have no result.
         if limited is not None and not all(ack_results):
             self.planner.limits_await_acks = True
         return claimed
-
-    @contextmanager
-    def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
-        """Let other rounds claim for the slots that become free during a storage call."""
-        with self._slots.reserve(requested), self._unlocked():
-            yield
-
-    @contextmanager
-    def _unlocked(self) -> Iterator[None]:
-        self._lock.release()
-        try:
-            yield
-        finally:
-            self._lock.acquire()
 
     # Claiming ahead
 
@@ -469,8 +400,8 @@ class Producer:
 
     # Waiting between rounds
 
-    def _wait_after(self, round_: Round, *, round_s: float) -> None:
-        """Wait until another round is likely to start a job. ``round_s`` is the time that this one took."""
+    def _wait_after(self, round_: Round) -> None:
+        """Wait until another round is likely to start a job."""
         found_jobs = bool(round_.claimed) or round_.skipped_due_jobs()
         self.is_idle = not found_jobs and not self._slots.total and not self._acks.pending
         if not found_jobs:
@@ -488,27 +419,12 @@ class Producer:
             self._pause(poll_s, completions=0)  # The queues are drained, so free slots would not help.
             return
 
-        # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
-        # free slots waiting for longer than a round takes.
-        if not self.refills.is_on and self._let_jobs_finish(round_, round_s):
-            return
         filled_all_shares = all(round_.is_filled(queue) for queue in round_.requested)
         if filled_all_shares and self._count_free_slots() > 0:
             return
         # Wait for a tenth of the backlog's running jobs, so that the next claim is not for one job of hundreds.
         running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
         self._pause(poll_s, completions=max(running // 10, 1))
-
-    def _let_jobs_finish(self, round_: Round, round_s: float) -> bool:
-        """Wait briefly for the running jobs. Return false on timeout."""
-        if cores.is_saturated() and round_.found_plain_backlog():
-            # More jobs could not run any sooner. Leave a fifth of the recent ones to run during the next claim.
-            since = round_.now - timedelta(seconds=SATURATED_DELAY_S)
-            released = self._slots.count_releases()  # First, so that no job is counted twice.
-            recent = released + sum(run.claimed_at >= since for run in self._executor.active())
-            if recent:
-                return self._sleep(SATURATED_DELAY_S, completions=recent - recent // 5)
-        return self._sleep(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total)
 
     def _wait_after_empty_round(self) -> None:
         # A queue that is at a limit may have jobs although the round got none, so a free slot ends the wait.
@@ -525,8 +441,7 @@ class Producer:
 
     def _pause(self, seconds: float, *, completions: int) -> None:
         """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
-        chunk_due_s = self.chunks.seconds_until_due()
-        remaining_s = seconds if chunk_due_s is None else min(seconds, chunk_due_s)
+        remaining_s = self._cut_to_next_chunk(seconds)
         while remaining_s > ALIVE_INTERVAL_S:
             if self._sleep(ALIVE_INTERVAL_S, completions=completions):
                 return
@@ -534,12 +449,15 @@ class Producer:
             self.report_alive()
         self._sleep(remaining_s, completions=completions)
 
+    def _cut_to_next_chunk(self, seconds: float) -> float:
+        chunk_due_s = self.chunks.seconds_until_due()
+        return seconds if chunk_due_s is None else min(seconds, chunk_due_s)
+
     def _sleep(self, seconds: float, *, completions: int) -> bool:
         """Wait for a notification or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""
         if (due_s := self._successors.seconds_until_due()) is not None:
             seconds, completions = min(seconds, due_s), 1
-        with self._unlocked():
-            return self._slots.wait(seconds, completions=completions)
+        return self._slots.wait(seconds, completions=completions)
 
     # Outages
 

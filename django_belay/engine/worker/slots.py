@@ -6,11 +6,9 @@ import heapq
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Mapping, Sequence
 
 from django_belay.engine.options import QueueOptions
-from django_belay.utils import cores
 
 # Times for poke_in() that are further away than this, or beyond this many, are left to polling.
 MAX_TIMER_S = 60.0
@@ -25,7 +23,6 @@ class Slots:
 
     Attributes:
         inherited: The part of the counts that belongs to the processes that this one replaces.
-        on_release: If set, it is called for each release that does not wake the claim loop.
     """
 
     def __init__(self) -> None:
@@ -39,30 +36,16 @@ class Slots:
         self._wake = threading.Event()
         self._wake_after = 0
         self._timers: list[float] = []  # A heap of monotonic times.
-        self.on_release: Callable[[], None] | None = None
 
     def take(self, queue: str, count: int = 1) -> None:
         self.running[queue] = self.running.get(queue, 0) + count
         self.total += count
 
-    @contextmanager
-    def reserve(self, counts: Mapping[str, int]) -> Iterator[None]:
-        """Count slots as occupied while jobs are being claimed for them."""
-        for queue, count in counts.items():
-            self.take(queue, count)
-        try:
-            yield
-        finally:
-            for queue, count in counts.items():
-                self.take(queue, -count)
-
     def release(self, queue: str) -> None:
         """Report that a job from this queue has finished."""
         self._released.append(queue)
-        if 0 < self._wake_after <= len(self._released):
+        if 0 < self._wake_after <= len(self._released) and not self._wake.is_set():
             self._wake.set()
-        elif callback := self.on_release:
-            callback()
 
     def pass_on(self) -> None:
         """Report that a job has finished, and that a successor has its slot. Any thread may call this."""
@@ -76,10 +59,6 @@ class Slots:
     def count_own(self) -> dict[str, int]:
         """Return the number of slots that this process's jobs occupy, for each queue that has any."""
         return Counter(self.running.copy()) - Counter(self.inherited)
-
-    def count_releases(self) -> int:
-        """Return the number of released slots that still count as occupied."""
-        return len(self._released)
 
     def apply_releases(self) -> set[str]:
         """Subtract the released slots from the counts, and return the affected queues."""
@@ -106,7 +85,7 @@ class Slots:
         if 0 < completions <= len(self._released):
             self._wake.set()
         timer_s = self._timers[0] - time.monotonic() if self._timers else timeout_s
-        woken = cores.wait(self._wake.wait, min(timeout_s, timer_s))
+        woken = self._wake.wait(min(timeout_s, timer_s))
         self._wake_after = 0
         if woken:  # Keep a wake-up that arrives just after the timeout for the next wait.
             self._wake.clear()
@@ -172,11 +151,12 @@ def share_slots(
 
     Args:
         capacities: Each queue with the number of jobs it may still start. Earlier queues win scarce slots.
-        quiet: Recently empty queues, which get at most one slot while other queues are busy.
+        quiet: Recently empty queues. While others are busy, these get one slot each, and a quarter of the slots in all.
     """
     open_queues = [(queue, capacity) for queue, capacity in capacities if capacity > 0]
     if quiet and not all(queue in quiet for queue, _ in open_queues):
-        open_queues = [(queue, 1 if queue in quiet else capacity) for queue, capacity in open_queues]
+        empty = [(queue, 1) for queue, _ in open_queues if queue in quiet]
+        open_queues = [entry for entry in open_queues if entry[0] not in quiet] + empty[: max(free // 4, 1)]
     shares: dict[str, int] = {}
     remaining = dict(open_queues)
     while free > 0 and remaining:

@@ -88,7 +88,7 @@ class Successors:
 
 
 class ClaimAhead:
-    """Decides how many successors to claim, and releases those that get no slot. It needs the producer's lock.
+    """Decides how many successors to claim, and releases those that get no slot. Only the claim loop may use it.
 
     Attributes:
         counts: How many to claim for each queue once its successors have started.

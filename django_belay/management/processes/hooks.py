@@ -30,7 +30,6 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.registry import registry
 from django_belay.storage.base import Storage
-from django_belay.utils import cores
 
 
 def supervisor_hooks() -> Hooks:
@@ -121,7 +120,7 @@ class OwnSyncThread(ThreadSensitiveContext):
             self._connections.before_job()
         except Exception:  # The job is waiting, so its calls must be made in any case.
             worker_log.exception("Could not prepare a thread for the synchronous calls of an async job.")
-        while call := cores.wait(self._calls.get):
+        while call := self._calls.get():
             future, function = call
             if not future.cancelled():
                 _call_for(future, function)

@@ -40,7 +40,6 @@ from django_belay.engine.processes.programs import MARKER_VARIABLE, kill_program
 from django_belay.engine.processes.socket_passing import receive_socket
 from django_belay.engine.processes.state_guard import guard
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
-from django_belay.engine.worker import core_choice
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import startup
 from django_belay.management.worker_logging import configure_logging, logs_every_job
@@ -161,7 +160,6 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay.management.processes.hooks import build_services, worker_hooks
 
     options = overrides.apply(conf.worker_options())
-    core_choice.start(patches_stdlib=conf.get().patch_stdlib)
     prepare_to_work()
     CacheClients().install()
     job_connections = JobConnections(processes=options.processes, logs_budget=True)

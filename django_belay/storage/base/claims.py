@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Protocol, TypeAlias
@@ -102,6 +102,7 @@ class ClaimStorage(Protocol):
         acks: Sequence[Ack],
         round_: ClaimRound,
         *,
+        logs: Mapping[Lease, JSON] | None = None,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
@@ -114,6 +115,8 @@ class ClaimStorage(Protocol):
         result is then ``None``. Send those acks, or all of them if this call raises, through ``ack_group()``.
 
         Args:
+            logs: The logs to store with the acks. An ack is written with its log or not at all, and a log that
+                can't be stored doesn't prevent the claim.
             demands: The jobs to claim from queues without limits, in this order.
             limited: Queues to check for due jobs, without claiming any.
             limited_demand: The jobs to claim from one limited queue, under its lock. They are debited from its

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from django_belay.contract.envelope import MAX_RESULT_BYTES
 from django_belay.contract.fence import is_held
-from django_belay.contract.job import Lease, NewJob, RunStatus
+from django_belay.contract.job import JSON, Lease, NewJob, RunStatus
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes, Continued, Snoozed, Succeeded, apply_outcome
 from django_belay.contract.state import State, is_terminal
@@ -25,9 +25,11 @@ from django_belay.storage.postgres.grouping import (
 )
 from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.lines import advance, list_lines
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
     Params,
+    Reply,
     Rows,
     Session,
     Transaction,
@@ -40,6 +42,8 @@ from django_belay.storage.postgres.transitions import Intent, TransitionResult, 
 # Acks per transition. Each locks its workflow, its parent and the signal scopes that it parks on, until commit.
 # The server's lock table is shared and by default has room for 64 locks per connection.
 MAX_GROUP = 100
+# The longest that a claim waits for a lock that the logs of its acks need. It is then repeated without the acks.
+CLAIM_LOG_WAIT_MS = 20
 
 
 class AckMixin(BookmarkMixin):
@@ -147,7 +151,7 @@ def _send_simple(
     An unwritten ack is either stale or blocked by a row lock, held for example by a lease renewal or an
     operator's transaction. Return ``Contended`` for blocked acks so that the caller retries them.
     """
-    params = simple_ack_params(acks, now=now)
+    params = _encode_simple(acks, now=now)
     results: dict[int, AckResult | Contended]
     written = session.run("apply_changes", params)
     results = {**read_simple_acks(session, written, poke=poke, now=now)}
@@ -167,7 +171,18 @@ def read_simple_acks(
     return {job_id: Applied(job_id, state) for job_id, state, _, _, _ in written}
 
 
-def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> Params:
+def send_simple_acks(
+    transaction: Transaction, acks: Sequence[Ack], logs: Mapping[Lease, JSON] | None, *, now: datetime
+) -> Reply:
+    """Queue simple acks and their logs. Pass the reply to ``read_simple_acks()``."""
+    if not logs:
+        return transaction.send("apply_changes", _encode_simple(acks, now=now))
+    transaction.send("set_timeouts", timeout_params(CLAIM_LOG_WAIT_MS))
+    by_id = {ack.lease.job_id: logs.get(ack.lease) for ack in acks}
+    return transaction.send("apply_changes_with_logs", _encode_simple(acks, by_id, now=now))
+
+
+def _encode_simple(acks: Sequence[Ack], logs: Mapping[int, JSON] | None = None, *, now: datetime) -> Params:
     """Return the parameters of ``apply_changes``."""
     fenced: list[tuple[int, State, Lease, Changes]] = []
     outcome = None
@@ -176,7 +191,7 @@ def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> Params:
             outcome = ack.outcome
             changes = apply_outcome(outcome, now=now, cancel_requested=False)
         fenced.append((ack.lease.job_id, "running", ack.lease, changes))
-    return encode_changes(fenced)
+    return encode_changes(fenced, logs)
 
 
 def _build_intent(ack: Ack, now: datetime) -> Intent:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -67,8 +66,6 @@ def floor_params(floor: Floor | None) -> dict[str, Any]:
 class Bookmark:
     """One queue's scan positions in one worker process.
 
-    Claims from a queue without limits can overlap. At worst, a job then waits for the next scan from the start.
-
     Attributes:
         marks: The position at which to start reading each priority, or ``None`` to start at its first row.
         passed: The partition keys that have jobs before the marks.
@@ -88,14 +85,9 @@ class Bookmark:
     _is_rescan: bool = True
     # Any thread may append. Positions that do not fit wait for the next scan from the start.
     _released: deque[tuple[int, Position]] = field(default_factory=lambda: deque(maxlen=1000))
-    _successor: Bookmark | None = None
 
-    def begin_claim(self, now: datetime, *, may_overlap: bool = False) -> Bookmark:
-        """Go back to the start of the queue if that is due, and return the bookmark that the claim must use.
-
-        If claims may overlap, an expensive scan from the start gets a new bookmark, which must replace this one
-        afterward. Other claims and lookups keep the old marks meanwhile, so that they don't repeat that scan.
-        """
+    def begin_claim(self, now: datetime) -> None:
+        """Go back to the start of the queue if that is due."""
         if len(self.marks) + (0 if self.has_key_rates else len(self.passed)) > MAX_SIZE:
             self.marks, self._entries = {}, 0
         self._claims += 1
@@ -104,26 +96,18 @@ class Bookmark:
             lifetime = max(lifetime, self._scan_duration * SLOW_SCAN_FACTOR)
         is_cheap = self._entries < MIN_ENTRIES
         is_due = is_cheap or not self._scanned_at <= now < self._scanned_at + lifetime
-        if is_due and may_overlap and not is_cheap:
-            self._scanned_at, self._claims, self._is_rescan = now, 0, False
-            self._successor = successor = Bookmark(marks=dict.fromkeys(self.marks))
-            return successor.begin_claim(now)
         self._is_rescan = is_due
         if is_due:
             self.marks, self.passed, self._floor = dict.fromkeys(self.marks), (), None
             self._scanned_at, self._entries, self._claims = now, 0, 0
-        with suppress(IndexError):  # An overlapping claim may take the last position.
-            while self._released:
-                priority, position = self._released.popleft()
-                if mark := self.marks.get(priority):
-                    self.marks[priority] = min(mark, position)
-        return self
+        while self._released:
+            priority, position = self._released.popleft()
+            if mark := self.marks.get(priority):
+                self.marks[priority] = min(mark, position)
 
     def go_back(self, priority: int, position: Position) -> None:
         """Make the next claim read from a job that has become ready without moving to the end of the queue."""
         self._released.append((priority, position))
-        if self._successor:
-            self._successor.go_back(priority, position)
 
     def add_scan(self, entries: int, *, live: int = 0) -> None:
         """Count the index entries that the current claim has passed, of which up to ``live`` were not dead."""

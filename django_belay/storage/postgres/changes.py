@@ -8,6 +8,7 @@ from datetime import datetime
 
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.fence import Fence
+from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
@@ -105,7 +106,9 @@ def _add_reasons(
     return {pk: add_reason(changes[pk], payload, rows[pk].attempt) for pk, payload in payloads.items()}
 
 
-def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Params:
+def encode_changes(
+    changes: Iterable[tuple[int, State, Fence, Changes]], logs: Mapping[int, JSON] | None = None
+) -> Params:
     """Return the parameters of ``apply_changes``, given each job's ID, expected state and lease, and changes.
 
     Values that are the same as for a plain success are omitted, because the server parses every key.
@@ -135,6 +138,8 @@ def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Para
             record["keep_await"] = True
         elif change.await_scope is not None:
             record.update(await_scope=change.await_scope, await_name=change.await_name)
+        if logs:
+            record["log"] = logs[job_id]
         records.append(record)
     return {"changes": json_text(records)}
 

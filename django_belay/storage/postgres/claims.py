@@ -14,13 +14,13 @@ from typing import Any
 import orjson
 
 from django_belay.contract.admission import Limits, Rate, window_overlap, window_start
-from django_belay.contract.job import Job
+from django_belay.contract.job import JSON, Job, Lease
 from django_belay.contract.names import queue_lock, resource_lock
-from django_belay.exceptions import Contended
+from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.slices import Slices
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.base.backlog import Backlog, add_up
-from django_belay.storage.postgres.acks import read_simple_acks, simple_ack_params
+from django_belay.storage.postgres.acks import read_simple_acks, send_simple_acks
 from django_belay.storage.postgres.bookmark import (
     Bookmark,
     BookmarkMixin,
@@ -61,6 +61,7 @@ class ClaimMixin(BookmarkMixin):
         acks: Sequence[Ack],
         round_: ClaimRound,
         *,
+        logs: Mapping[Lease, JSON] | None = None,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
@@ -74,7 +75,7 @@ class ClaimMixin(BookmarkMixin):
             locked = _LimitedClaim(
                 self.session, bookmarks, self.rotations, limited_demand, lease, from_start=from_start
             )
-        return _claim(self.session, bookmarks, acks, round_, demands, limited, locked, now)
+        return _claim(self.session, bookmarks, acks, logs, round_, demands, limited, locked, now)
 
     def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
         bookmark = self._bookmarks[queue]
@@ -122,6 +123,7 @@ def _claim(
     session: Session,
     bookmarks: dict[str, Bookmark],
     acks: Sequence[Ack],
+    logs: Mapping[Lease, JSON] | None,
     round_: ClaimRound,
     demands: Sequence[Demand],
     limited: Sequence[str],
@@ -134,25 +136,31 @@ def _claim(
     simple = [acks[index] for index in positions.values()]
     lease = _lease_params(round_, now)
     takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
-    shared = {queue: bookmarks[queue] for queue in takes}
-    used = {queue: bookmark.begin_claim(now, may_overlap=True) for queue, bookmark in shared.items()}
+    used = {queue: bookmarks[queue] for queue in takes}
+    begun = {queue: bookmarks[queue] for queue in limited}
+    for bookmark in (*used.values(), *begun.values()):
+        bookmark.begin_claim(now)
     claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_get_marks(used)}
-    check = None
-    if limited:
-        begun = {queue: bookmarks[queue].begin_claim(now) for queue in limited}
-        check = {"limited": list(limited), "now": now, **_get_marks(begun)}
+    check = {"limited": list(limited), "now": now, **_get_marks(begun)} if limited else None
 
     def operation(transaction: Transaction) -> list[Reply]:
         if locked:
             locked.lock(transaction)
         return [
-            transaction.send("apply_changes", simple_ack_params(simple, now=now)) if simple else list,
+            send_simple_acks(transaction, simple, logs, now=now) if simple else list,
             transaction.send("claim", claim) if takes else list,
             transaction.send("find_claimable", check) if check else list,
             locked.send(transaction) if locked else list,
         ]
 
-    acked, claimed, checked, claimed_limited = atomically(session, operation, retry_lock_timeout=False)
+    try:
+        replies = atomically(session, operation, retry_lock_timeout=False)
+    except StorageError as error:
+        if not simple or (isinstance(error, Unavailable) and not (logs and isinstance(error, Contended))):
+            raise
+        simple = []  # An ack or a log may have been the cause.
+        replies = atomically(session, operation, retry_lock_timeout=False)
+    acked, claimed, checked, claimed_limited = replies
     results: list[AckResult | None] = [None] * len(acks)
     # Nobody is notified of the jobs that these release, because another claim follows.
     for job_id, applied in read_simple_acks(session, acked(), poke=None, now=now).items():
@@ -165,12 +173,8 @@ def _claim(
     if locked:
         jobs += locked.finish(claimed_limited())
     duration_s = time.monotonic() - started
-    for queue in (*limited, *([locked.queue] if locked else ())):
+    for queue in (*takes, *limited, *([locked.queue] if locked else ())):
         bookmarks[queue].end_claim(duration_s)
-    for queue, bookmark in used.items():
-        bookmark.end_claim(duration_s)
-        if bookmark is not shared[queue]:
-            bookmarks[queue] = bookmark
     return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
 

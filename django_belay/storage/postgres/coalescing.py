@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Generic, TypeVar
 
 from django_belay.storage.base.job_transaction import find_job_transaction
-from django_belay.utils import cores
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -80,7 +79,7 @@ class Coalescer(Generic[Q, R]):
                     self._wake_leader()
                 else:
                     self._waiting.append(request)
-            while not cores.wait(request.gate.acquire, True, SLOW_S):
+            while not request.gate.acquire(timeout=SLOW_S):
                 with self._lock:
                     self._wake_leader()
             if request.is_leader:

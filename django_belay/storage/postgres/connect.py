@@ -9,7 +9,6 @@ import psycopg
 from psycopg import IsolationLevel, pq
 
 from django_belay._compat.psycopg import BoundedConnection
-from django_belay.utils import cores
 from django_belay.utils.masking import mask_secrets
 
 #: psycopg's connection parameters, or a function that takes default parameters and opens a connection.
@@ -41,7 +40,6 @@ def connect(source: ConnectionSource, *, application_name: str, timeout_s: float
         # For example, a secrets manager is unavailable. Callers retry, as in a database outage.
         raise psycopg.OperationalError(mask_secrets(f"{type(error).__name__}: {error}")) from error
     connection = BoundedConnection.adopt(opened)
-    cores.bind_queries(connection)
     connection.autocommit = True
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection

@@ -79,10 +79,12 @@ class PipelinedTransaction:
             commands.append(self._literal(_BEGIN))
             if not connection.has_required_settings:
                 commands.append(self._literal(_SET_REQUIRED_SETTINGS))
-        for name in dict(queued):
-            if name not in connection.prepared and connection.can_prepare and not is_unprepared(name):
-                commands.append(self._prepare(name))
+        unprepared = {name for name, _ in queued if name not in connection.prepared}
         for name, params in queued:
+            # Preparing locks the tables, so it follows any statement that sets a lock timeout.
+            if name in unprepared and connection.can_prepare and not is_unprepared(name):
+                unprepared.remove(name)
+                commands.append(self._prepare(name))
             if connection.has_generic_plans and is_generic(name) != self._is_generic:
                 self._is_generic = not self._is_generic
                 commands.append(self._literal(_PLAN_GENERIC if self._is_generic else _PLAN_AS_NEEDED))

@@ -18,10 +18,14 @@ from django_belay.records.reserved import LOG_SIGNAL, SIGNAL_POKE
 from django_belay.records.unread_signals import find_unread
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text, json_texts
 from django_belay.storage.postgres.session import Reply, Run, Session, Transaction, atomically
 from django_belay.storage.postgres.waits import find_present_signals
+
+# The longest that a write of logs waits for a lock. Acks may be waiting for it.
+LOG_WAIT_MS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +109,14 @@ class SignalMixin(PinMixin):
             "payloads": json_texts(payloads),
             "now": now,
         }
-        return [job_id for (job_id,) in self.session.run("put_logs", params)]
+        # Inside a caller's transaction, the lock timeout would remain in effect after this call.
+        timeouts = timeout_params(None if self.session.is_joined() else LOG_WAIT_MS)
+
+        def operation(transaction: Transaction) -> Reply:
+            transaction.send("set_timeouts", timeouts)
+            return transaction.send("put_logs", params)
+
+        return [job_id for (job_id,) in atomically(self.session, operation, retry_lock_timeout=False)()]
 
     def clear_signal(self, scope: str, name: str) -> bool:
         return (scope,) in self.session.run("clear_signal", {"scope": scope, "name": name})

@@ -1,12 +1,10 @@
-"""A worker process with a backlog writes its acks in groups, and overlaps its claims."""
+"""A worker process with a backlog claims in groups, and writes acks and logs with its claims."""
 
 import itertools
 import math
 import random
 import threading
 import time
-from concurrent import futures
-from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from unittest import mock
 
@@ -14,11 +12,10 @@ import pytest
 
 from django_belay.contract.admission import Limits
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker import acks, producer, refills
-from django_belay.engine.worker.slots import Slots
+from django_belay.engine.run import current_run
+from django_belay.engine.worker import acks, producer, threads
 from django_belay.exceptions import StorageError, Unavailable
-from django_belay.storage.base import JobFilter
-from django_belay.utils import cores
+from django_belay.records.job_log import Tail
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 ONE_SLOT = {"default": QueueOptions(limit=1)}
@@ -30,6 +27,21 @@ def long_deferral(monkeypatch):
     monkeypatch.setattr(acks, "DEFER_S", 10 * DEADLINE_S)
 
 
+@pytest.fixture
+def patient_threads(monkeypatch):
+    """Keep other threads from joining the awake ones, whatever the machine's speed."""
+    monkeypatch.setattr(producer, "MAX_STARTS_S", DEADLINE_S)
+    monkeypatch.setattr(threads.Threads, "_open", lambda self, seconds: None)
+
+
+def spy(target, name):
+    return mock.patch.object(target, name, wraps=getattr(target, name))
+
+
+def read_logs(store, ids):
+    return [[line.message.text for line in Tail.decode(log).lines] for log in store.get_logs(ids)]
+
+
 def drain(worker, count):
     ids = [worker.add(max_attempts=1) for _ in range(count)]
     worker.start()
@@ -37,19 +49,51 @@ def drain(worker, count):
     return ids
 
 
-def test_acks_of_a_backlog_form_one_group(make_child, store, long_deferral, postgres_server):
-    def count_finished():
-        finished.append(sum(job.state == "succeeded" for job in store.list_jobs(JobFilter(), limit=9)))
+@pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED], ids=["plain", "limited"])
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+def test_acks_and_logs_are_written_with_the_next_claim(make_child, store, long_deferral, queues, is_async):
+    def job(ctx):
+        ctx.log.info("hello")
 
-    finished = []
-    drain(make_child(count_finished, queues=ONE_SLOT), 5)
-    assert finished == [0] * 5
+    async def async_job(ctx):
+        job(ctx)
+
+    with (
+        spy(store, "ack_and_claim") as claims,
+        spy(store, "ack_group") as groups,
+        spy(store, "put_logs") as logs,
+    ):
+        ids = drain(make_child(async_job if is_async else job, queues=queues), 3)
+    assert [ack.lease.job_id for call in claims.call_args_list for ack in call.args[0]] == ids
+    assert (groups.called, logs.called) == (False, False)
+    assert read_logs(store, ids) == [[f"job {job_id}: hello"] for job_id in ids]
 
 
-def test_acks_are_written_with_the_next_limited_claim(make_child, store, long_deferral):
-    with mock.patch.object(store, "ack_and_claim", wraps=store.ack_and_claim) as ack_and_claim:
-        ids = drain(make_child(lambda: 1, queues=LIMITED), 3)
-    assert [ack.lease.job_id for call in ack_and_claim.call_args_list for ack in call.args[0]] == ids
+def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral):
+    with spy(store, "ack_and_claim") as claims:
+        drain(make_child(lambda: "x" * acks.MAX_DEFERRED_BYTES, queues=ONE_SLOT), 3)
+    assert not any(call.args[0] for call in claims.call_args_list)
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "BEGIN; LOCK belay_signals IN SHARE MODE",
+        "ALTER TABLE belay_signals ADD CONSTRAINT no_logs CHECK (name <> '$log')",
+    ],
+    ids=["locked", "rejected"],
+)
+@pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED], ids=["plain", "limited"])
+@pytest.mark.merge
+def test_log_that_cannot_be_stored_holds_up_no_ack_or_claim(make_child, store, connection, obstacle, queues):
+    connection.execute(obstacle)
+    try:
+        ids = drain(make_child(lambda ctx: ctx.log.info("hello"), queues=queues), 3)
+    finally:
+        if connection.info.transaction_status:
+            connection.execute("ROLLBACK")
+        connection.execute("ALTER TABLE belay_signals DROP CONSTRAINT IF EXISTS no_logs")
+    assert read_logs(store, ids) == [[]] * 3
 
 
 def test_ack_is_written_if_no_claim_follows(make_child):
@@ -86,50 +130,74 @@ def test_failed_claim_loses_no_ack_or_attempt(
     assert (sorted(ran), failures) == (ids, [])
 
 
-def test_jobs_of_one_claim_do_not_wait_for_each_other(make_child):
+@pytest.mark.parametrize("quiet_s", [0, math.inf], ids=["idle", "busy"])
+def test_jobs_of_one_claim_do_not_wait_for_each_other(make_child, monkeypatch, quiet_s):
+    monkeypatch.setattr(threads, "QUIET_S", quiet_s)
     barrier, passed = threading.Barrier(10, timeout=DEADLINE_S), []
     worker = make_child(lambda: passed.append(barrier.wait()), idle_poll_s=DEADLINE_S, busy_poll_s=DEADLINE_S)
     drain(worker, 20)
     assert len(passed) == 20
 
 
-@pytest.fixture
-def scarce_slots(monkeypatch, postgres_server):
-    """Turn refills on for any backlog, whatever the machine's speed."""
-    for name, value in {"SAMPLE_S": 0, "MIN_CLAIMS_PER_JOB": 0, "MAX_CPU_SHARE": math.inf}.items():
-        monkeypatch.setattr(refills, name, value)
-
-
-def test_slot_is_refilled_during_another_claim(make_child, store, monkeypatch, scarce_slots):
-    ack_and_claim, calls, running = store.ack_and_claim, itertools.count(1), Queue()
-    is_blocked, may_return = threading.Event(), threading.Event()
-
-    def block_the_second(*args, **kwargs):
-        if next(calls) == 2:
-            is_blocked.set()
-            may_return.wait(DEADLINE_S)
-        return ack_and_claim(*args, **kwargs)
+def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, patient_threads):
+    running = Queue()
 
     def wait():
         running.put(may_finish := threading.Event())
         may_finish.wait(DEADLINE_S)
 
-    monkeypatch.setattr(store, "ack_and_claim", block_the_second)
-    worker = make_child(wait, queues={"default": QueueOptions(limit=2)}, busy_poll_s=DEADLINE_S)
-    ids = [worker.add() for _ in range(5)]
-    worker.start()
-    first, second = running.get(timeout=DEADLINE_S), running.get(timeout=DEADLINE_S)
-    first.set()
-    assert is_blocked.wait(DEADLINE_S)
-    second.set()
-    running.get(timeout=DEADLINE_S / 2)
-    assert [worker.state(job_id) for job_id in ids[2:]] == ["running", "ready", "ready"]
-    may_return.set()
+    worker = make_child(wait, busy_poll_s=DEADLINE_S)
+    for _ in range(20):
+        worker.add()
+    with spy(store, "ack_and_claim") as claims:
+        worker.start()
+        started = [running.get(timeout=DEADLINE_S) for _ in range(threads.AWAKE)]
+        for _ in range(10 - threads.AWAKE - threads.FEW):
+            started.pop(0).set()
+            started.append(running.get(timeout=DEADLINE_S))
+        eventually(lambda: claims.call_count == 2)
+    assert [call.kwargs["demands"][0].take for call in claims.call_args_list] == [
+        10,
+        10 - threads.AWAKE - threads.FEW,
+    ]
+    worker.process.producer.set_paused(True)
+    for may_finish in started:
+        may_finish.set()
+    for _ in range(10 - threads.AWAKE):
+        running.get(timeout=DEADLINE_S).set()
 
 
-def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
-    make_child, store, monkeypatch, scarce_slots
-):
+def test_timeout_counts_from_the_start_of_a_job(make_child, patient_threads, monkeypatch):
+    running, may_finish = Queue(), threading.Event()
+
+    def wait():
+        running.put(current_run.get())
+        may_finish.wait(DEADLINE_S)
+
+    worker = make_child(wait, {"timeout": 600})
+    ids = [worker.add() for _ in range(threads.AWAKE + 1)]
+    with spy(worker.process.watchdog, "add") as timeouts:
+        worker.start()
+        for _ in range(threads.AWAKE):
+            running.get(timeout=DEADLINE_S)
+        assert timeouts.call_count == threads.AWAKE
+        released_at = time.monotonic()
+        may_finish.set()
+        last = running.get(timeout=DEADLINE_S)
+    assert (last.job.id, timeouts.call_args) == (ids[-1], mock.call(last, 600))
+    assert last.started_at >= released_at
+
+
+def test_empty_queues_do_not_shrink_the_claims_of_a_busy_one(make_child, store):
+    queues = {name: QueueOptions(limit=8) for name in ("default", *"abcdefghijk")}
+    worker = make_child(lambda: None, queues=queues, concurrency=8)
+    with spy(store, "ack_and_claim") as claims:
+        drain(worker, 40)
+    demands = [demand for call in claims.call_args_list for demand in call.kwargs["demands"]]
+    assert max(demand.take for demand in demands if demand.queue == "default") > 2
+
+
+def test_claims_keep_the_limit_and_survive_lost_responses(make_child, store, monkeypatch):
     ack_and_claim, rng, active, peaks, ran = store.ack_and_claim, random.Random(1), set(), [], []
 
     calls = itertools.count(1)
@@ -155,34 +223,7 @@ def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
     assert next(calls) > 15
 
 
-def test_one_close_wakes_every_refill_thread():
-    waiting = refills.Refills(Slots(), threads=2)
-    waiting.close()
-    with ThreadPoolExecutor(2) as pool:
-        calls = [pool.submit(waiting.wait) for _ in range(2)]
-        _, blocked = futures.wait(calls, DEADLINE_S)
-        waiting.close()
-    assert not blocked
-
-
-@pytest.fixture
-def saturated(monkeypatch):
-    monkeypatch.setattr(cores, "is_saturated", lambda: True)
-
-
-def test_saturated_process_waits_for_most_jobs_before_it_claims(make_child, saturated):
-    finish = threading.Event()
-    worker = make_child(lambda: finish.wait(DEADLINE_S), queues={"default": QueueOptions(limit=5)})
-    for _ in range(5):
-        worker.add()
-    with mock.patch.object(Slots, "wait", autospec=True, side_effect=Slots.wait) as wait:
-        worker.start()
-        eventually(lambda: wait.call_args_list)
-    finish.set()
-    assert wait.call_args_list[0] == mock.call(mock.ANY, producer.SATURATED_DELAY_S, completions=4)
-
-
-def test_saturated_process_starts_the_job_that_running_jobs_wait_for(make_child, saturated):
+def test_job_that_running_jobs_wait_for_is_started(make_child):
     numbers, barrier = itertools.count(), threading.Barrier(2, timeout=DEADLINE_S)
     drain(
         make_child(lambda: next(numbers) == 1 or barrier.wait(), queues={"default": QueueOptions(limit=2)}), 3

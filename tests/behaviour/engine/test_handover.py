@@ -143,5 +143,5 @@ def test_unresponsive_process_keeps_only_the_slots_of_its_leases(make_worker, mo
     new = worker.recycle()
     assert new.inherited is None
     new.ready_since -= worker.services.options.lease_ttl_s
-    worker.until(lambda: new.inherited == {UNKNOWN_QUEUE: 1} and not worker.processes[0]._is_claiming())
+    worker.until(lambda: new.inherited == {UNKNOWN_QUEUE: 1} and not worker.processes[0]._claim_loop.is_alive)
     worker.run(added=2, started=2)

@@ -366,7 +366,7 @@ def test_default_attempt_that_might_time_out_gets_a_new_run(driver, failed_s, op
     @step(**options)
     def fetch(seconds):
         if current_step().attempt == 1:
-            current_run.get().created_at -= seconds
+            current_run.get().started_at -= seconds
             raise ConnectionError
 
     bench = Workbench(driver.store, driver.clock, step_defaults={**LONG, "backoff": [0]})

@@ -27,7 +27,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.engine.logs import log_capture, log_writer
 from django_belay.engine.logs.log_capture import HANDLER
-from django_belay.exceptions import Unavailable
+from django_belay.exceptions import StatementTimeout, StorageError, Unavailable
 from django_belay.logs import JobIdFilter
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Tail
 from tests.behaviour.engine.driver import Driver
@@ -246,6 +246,10 @@ CHANGES = {
     "handler added": (lambda logger: logger.addHandler(build_redacting_handler()), "someone"),
     "handlers set": (lambda logger: setattr(logger, "handlers", [build_redacting_handler()]), "someone"),
     "handler appended": (lambda logger: logger.parent.handlers.append(build_redacting_handler()), "someone"),
+    "handler appended to an empty list": (
+        lambda logger: logger.handlers.append(build_redacting_handler()),
+        "someone",
+    ),
     "handlers cleared": (lambda logger: logger.parent.handlers.clear(), "Jane"),
     "handlers replaced": (lambda logger: setattr(logger.parent, "handlers", []), "Jane"),
     "filters replaced": (replace_filters, "someone"),
@@ -281,15 +285,6 @@ def test_message_is_stored_once_after_any_change(run, child_name, name, is_new):
     assert run(lambda: logging.getLogger(child_name).warning("Jane")) == [text]
 
 
-def test_handler_that_was_put_in_an_unused_list_is_found_by_its_first_message(run, child_name):
-    child = logging.getLogger(child_name)
-    run(lambda: None)
-    run(lambda: None)
-    child.handlers.append(build_redacting_handler())
-    assert len(run(lambda: child.warning("Jane"))) == 1
-    assert run(lambda: child.warning("Jane")) == ["someone"]
-
-
 def test_handlers_that_were_copied_to_an_unused_list_are_found_by_their_first_message(run, child_name):
     child = logging.getLogger(child_name)
     run(lambda: None)
@@ -318,7 +313,7 @@ def test_handler_can_pass_unknown_attributes_to_another(run, child_name):
     assert handler.stream.getvalue() == "paid\n"
 
 
-def test_loggers_are_read_only_after_a_change(run, child_name, module_logger):
+def test_handler_is_put_in_place_again_only_after_a_change(run, child_name, module_logger):
     child = logging.getLogger(child_name)
     run(lambda: None)
     run(lambda: None)
@@ -331,18 +326,10 @@ def test_loggers_are_read_only_after_a_change(run, child_name, module_logger):
         assert list_loggers.called
 
 
-def test_loggers_are_read_before_each_run_without_the_patch(journal_store, clock, child_name, monkeypatch):
-    def run(function):
-        row = Workbench(journal_store, clock, patch_stdlib=False).run_once(function)
-        return read_texts(journal_store, row.id)
-
-    child = logging.getLogger(child_name)
-    monkeypatch.setattr(logging.Filterer, "__setattr__", object.__setattr__)
-    monkeypatch.setattr(log_capture, "_last_change", None)
+def test_logging_is_not_patched(run):
     run(lambda: None)
-    child.propagate = False
-    assert run(lambda: child.warning("paid")) == ["paid"]
     assert logging.Filterer.__setattr__ is object.__setattr__
+    assert not hasattr(logging.Logger.addHandler, "__wrapped__")
 
 
 def test_filter_of_a_handler_sees_each_record_once(run):
@@ -657,19 +644,22 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
 
 
 @pytest.mark.merge
-@pytest.mark.parametrize("fault", ["locked", "fails_once", "fails", "hangs"])
-def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, connection, monkeypatch, fault):
-    monkeypatch.setattr(log_writer, "CLOSE_S", 0.05 if fault == "hangs" else 60)
+@pytest.mark.parametrize(
+    ("effect", "texts"),
+    [
+        pytest.param([[1], [1], mock.DEFAULT], ["hello"], id="locked"),
+        pytest.param([Unavailable("down")] * 2 + [mock.DEFAULT], ["hello"], id="outage"),
+        pytest.param(StorageError("rejected"), [], id="rejected"),
+        pytest.param(StatementTimeout("slow"), [], id="timeout"),
+    ],
+)
+def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, effect, texts):
     child = make_child(lambda: logger.warning("hello"))
-    job_id, has_succeeded = child.add(), threading.Event()
-    effects = {
-        "locked": [[job_id], [job_id], mock.DEFAULT],
-        "fails_once": [Unavailable("down"), mock.DEFAULT],
-        "fails": Unavailable("down"),
-        "hangs": lambda *_, now: has_succeeded.wait(60) and [],
-    }
-    with spy(store, "put_logs", side_effect=effects[fault]):
+    job_id = child.add()
+    if isinstance(effect, list):
+        effect = [[job_id] if isinstance(one, list) else one for one in effect]
+    with spy(store, "put_logs", side_effect=effect):
         child.start()
         eventually(lambda: child.state(job_id) == "succeeded")
-        has_succeeded.set()
-    assert read_texts(store, job_id) == (["hello"] if fault in ("locked", "fails_once") else [])
+    assert read_texts(store, job_id) == texts
+    eventually(lambda: not child.process.acks._logs)

@@ -328,7 +328,7 @@ def test_waiting_does_not_count_as_run_time(start):
         job = start(main)
         eventually(job.is_in_place)
         [run] = job.worker.process.executor.active()
-        time.sleep(time.monotonic() - run.created_at + 0.5)  # The wait must outlast the rest of the run.
+        time.sleep(time.monotonic() - run.started_at + 0.5)  # The wait must outlast the rest of the run.
         job.signal()
         waited_s = job.result()
     assert count_run.call_args.args[2] < waited_s

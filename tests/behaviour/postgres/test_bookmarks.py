@@ -6,7 +6,6 @@ import math
 import random
 from collections import Counter
 from datetime import timedelta
-from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -229,34 +228,6 @@ def test_bookmark_outlasts_a_slow_scan(worker, old_transaction, connection, cloc
     assert [is_rescan(2) for _ in range(10)] == [True, False, False, False, False] * 2
     # A worker that rarely claims doesn't make a late commit wait for several claims.
     assert [is_rescan(60) for _ in range(2)] == [True, True]
-
-
-def test_overlapping_calls_do_not_repeat_a_scan_from_the_start(
-    worker, old_transaction, connection, clock, monkeypatch
-):
-    monkeypatch.setattr(bookmark, "MIN_ENTRIES", 200)
-    monkeypatch.setattr(claims, "time", SimpleNamespace(monotonic=lambda: 0))
-    rows, enqueued_at = worker.add("a" * 520), clock.now()
-    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id < %s", [rows[500]])
-    clock.advance(5)
-    worker.claim(1)
-    late = worker.add("aa", ready_at=enqueued_at - timedelta(seconds=1))
-    clock.advance(5)
-    atomically, reads = claims.atomically, []
-
-    def overlap(*args, **kwargs):
-        monkeypatch.setattr(claims, "atomically", atomically)
-        for call in (worker.store.advance_unwoken_job, worker.store.find_first_priority):
-            reads.append(worker.count_reads(partial(call, QUEUE, now=clock.now())))
-        reads.append(worker.count_reads(lambda: worker.claim(1)))
-        return atomically(*args, **kwargs)
-
-    monkeypatch.setattr(claims, "atomically", overlap)
-    assert ids(worker.claim(1)) == late[:1]
-    assert len(reads) == 3
-    assert max(reads) < 100
-    # The overlapping claim has not moved the new marks past the jobs that the scan found.
-    assert ids(worker.claim(2)) == [late[1], rows[502]]
 
 
 def test_passed_keys_are_looked_up_without_their_dead_entries(

@@ -36,9 +36,12 @@ class _Slots(Slots):
         if not self._event.done():
             self._event.set_result(None)
 
+    def is_set(self) -> bool:
+        return self._event.done()
+
     def wait(self, timeout_s: float, *, completions: int) -> bool:
         self._wake_after = completions
-        if 0 < completions <= self.count_releases():
+        if 0 < completions <= len(self._released):
             self.set()
         self._loop.sleep(timeout_s, self._event)
         self._loop.sleep(LATENCY_S)
@@ -61,6 +64,9 @@ class _Acks:
 
     def take_deferred(self) -> list[Ack]:
         return []
+
+    def get_logs(self, acks: Sequence[Ack]) -> None:
+        return None
 
     def _ignore(self, *arguments: object) -> None:
         pass
@@ -115,7 +121,6 @@ class Worker:
             watchdog=Watchdog(grace_s=1),
             incarnation=name,
         )
-        self._producer.refills.record_round = lambda *_, **__: None  # type: ignore[method-assign]
         self._waker = Waker(services)
         loop.spawn(self._claim)
         loop.call_soon(self._wake)
@@ -176,6 +181,9 @@ class Worker:
             self._loop.spawn(partial(self._execute, run))
 
     def start_queued(self) -> None:
+        pass
+
+    def wait_for_starts(self, timeout_s: float) -> None:
         pass
 
     def active(self) -> list[Run]:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Applied, ClaimRound, Demand
 from tests.behaviour.operations import LEASE_TTL, add, add_running, get_states, make_ack
@@ -39,3 +40,23 @@ def test_acks_are_fenced(store, clock, change):
 
     assert [isinstance(result, Applied) for result in results] == [False, True]
     assert (get_states(store, [stale.id, held.id]), claimed.jobs) == (["running", "succeeded"], [])
+
+
+def test_log_is_stored_only_with_its_ack(store, clock):
+    stale, replaced, new, silent = jobs = add_running(store, clock, 4)
+    store.put_logs([Lease.from_job(replaced)], ["earlier"], now=clock.now())
+    acks = [make_ack(replace(stale, attempt=2)), *map(make_ack, (replaced, new, silent))]
+
+    ack_and_claim(store, clock, acks, logs={ack.lease: {"lines": ['"ë\\']} for ack in acks[:3]})
+
+    assert store.get_logs([job.id for job in jobs]) == [None, *[{"lines": ['"ë\\']}] * 2, None]
+
+
+def test_claim_goes_on_without_a_log_that_is_rejected(store, clock, connection):
+    [finished], [ready] = add_running(store, clock, 1), add(store, clock)
+    ack = make_ack(finished)
+
+    results, claimed = ack_and_claim(store, clock, [ack], logs={ack.lease: "\0"})
+
+    assert (results, [job.id for job in claimed.jobs]) == ([None], [ready])
+    assert get_states(store, [finished.id, ready]) == ["running", "running"]

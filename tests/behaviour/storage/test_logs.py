@@ -35,9 +35,10 @@ def test_logs_keep_every_character(store, clock):
 
 def test_locked_job_does_not_delay_the_others(store, clock, connection):
     locked, updated = jobs = add_running(store, clock, 2)
-    with connection.transaction(), mock.patch.object(store.session, "run", wraps=store.session.run) as run:
+    spy = mock.patch.object(store.session, "transaction", wraps=store.session.transaction)
+    with connection.transaction(), spy as transactions:
         connection.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", [locked.id])
         connection.execute("UPDATE belay_jobs SET spent_tokens = 1 WHERE id = %s", [updated.id])
         assert store.put_logs([Lease.from_job(job) for job in jobs], [1, 2], now=clock.now()) == [locked.id]
         assert store.get_logs([locked.id, updated.id]) == [None, 2]
-    assert run.call_count == 2
+    assert transactions.call_count == 1

@@ -11,6 +11,7 @@ import pytest
 
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.engine.logs.log_writer import LogWriter
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
@@ -97,6 +98,7 @@ def make_acks(storage: FakeStorage, done: list[Lease], late: list[Lease]) -> Mak
         return AckWriter(
             fake,
             SimClock(),
+            LogWriter(fake, SimClock()),
             retry_s=retry_s,
             simplify=simplify,
             on_done=done.extend,
@@ -139,7 +141,13 @@ def test_ack_that_may_release_a_job_is_reported(follow_ups: Any, stale: Any, exp
     storage.stale = stale
     calls: list[None] = []
     acks = AckWriter(
-        storage, SimClock(), retry_s=1, simplify=simplify, on_done=len, on_released=lambda: calls.append(None)
+        storage,
+        SimClock(),
+        LogWriter(storage, SimClock()),
+        retry_s=1,
+        simplify=simplify,
+        on_done=len,
+        on_released=lambda: calls.append(None),
     )
     acks.put(Ack(make_lease(1), Succeeded(), tuple(follow_ups)))
     acks.run_once()

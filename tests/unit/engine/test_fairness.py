@@ -22,6 +22,12 @@ def test_quiet_queue_gets_one_slot() -> None:
     assert share_slots(10, [("a", 9), ("busy", 20)], quiet={"a"}) == {"a": 1, "busy": 9}
 
 
+def test_quiet_queues_leave_most_slots_to_a_busy_one() -> None:
+    quiet = [(f"q{n}", 9) for n in range(100)]
+    shares = [share_slots(free, [("busy", 20), *quiet], quiet=dict(quiet)) for free in (1, 2, 10)]
+    assert shares == [{"busy": 1}, {"busy": 1, "q0": 1}, {"busy": 8, "q0": 1, "q1": 1}]
+
+
 def test_slots_are_shared_equally_if_all_queues_are_quiet() -> None:
     assert share_slots(10, [("a", 9), ("b", 9)], quiet={"a", "b"}) == {"a": 5, "b": 5}
 

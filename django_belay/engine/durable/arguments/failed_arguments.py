@@ -59,7 +59,7 @@ def log_failure(
         arguments = describe_arguments(invocation, is_sensitive)
         if arguments:
             text = clean_text(f"The step raised {kind.__name__}. Arguments: {arguments}", max_bytes=MAX_BYTES)
-            run.log.add(LogMessage("ERROR", "django_belay", clean_text(step, max_bytes=MAX_BYTES), text))
+            run.log.add(run, LogMessage("ERROR", "django_belay", clean_text(step, max_bytes=MAX_BYTES), text))
 
 
 def describe_arguments(invocation: Invocation, is_sensitive: IsSensitive = lambda *_: False) -> str:

@@ -19,7 +19,6 @@ from django_belay.engine.caller.threads import start_own_thread
 from django_belay.engine.hooks import Hooks
 from django_belay.engine.telemetry import call_hook
 from django_belay.storage.base.job_transaction import find_job_transaction
-from django_belay.utils import cores
 
 T = TypeVar("T")
 
@@ -134,7 +133,7 @@ class BlockingCalls:
         with self._lock:
             while len(self._threads) < min(self._busy, self._size):
                 name = f"belay-async-{len(self._threads) + 1}"
-                calls = iter(partial(cores.wait, self._calls.get), None)
+                calls = iter(self._calls.get, None)
                 thread = threading.Thread(target=self._work, args=(calls,), name=name, daemon=True)
                 start_own_thread(thread)
                 self._threads.append(thread)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from datetime import datetime
@@ -20,7 +20,7 @@ from typing import Any, Final, Self
 from django_belay.contract.actions import Action, Cancel
 from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
-from django_belay.contract.job import Job, Lease, NewJob
+from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Frozen, Retried
 from django_belay.exceptions import JournalFull
 from django_belay.storage.base import (
@@ -196,13 +196,14 @@ class RemoteStore(_Forwarder):
     def _ack_and_claim(
         self,
         acks: Sequence[Ack],
+        logs: Mapping[Lease, JSON] | None,
         round_: ClaimRound,
         demands: Sequence[Demand],
         limited: Sequence[str],
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         try:
-            results, claimed = super()._ack_and_claim(acks, round_, demands, limited, now)
+            results, claimed = super()._ack_and_claim(acks, logs, round_, demands, limited, now)
         except TooMuch:  # The results are too large for one request, so nothing was sent.
             return [None] * len(acks), self.claim(round_, demands=demands, limited=limited, now=now)
         self._held_leases.drop(ack.lease for ack in compress(acks, results))

@@ -11,10 +11,11 @@ from typing import cast
 
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.fence import Fence, is_held
-from django_belay.contract.job import Lease
+from django_belay.contract.job import JSON, Lease
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Awaiting, Continued, Snoozed, Succeeded, apply_outcome
 from django_belay.exceptions import PayloadTooLarge
+from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.unread_signals import find_unread
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale, Storage
 
@@ -34,6 +35,7 @@ class Success:
     attempt: int
     leased_by: str
     result: bytes | None
+    log: JSON = None
 
 
 class AckOperations(Operations):
@@ -128,6 +130,8 @@ def apply_successes(txn: Transaction, successes: Sequence[Success], *, is_resent
                 acked.append(job_id)
         elif is_lease_held(row, success) and row["workflow_id"] is None and row["parent_id"] is None:
             _check_result(job_id, success.result or b"")
+            if success.log is not None:
+                transitions.write_signal(txn, job_scope(job_id), LOG_SIGNAL, success.log)
             changes.result = success.result
             transitions.change(txn, row, changes)
             acked.append(job_id)

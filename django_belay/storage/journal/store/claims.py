@@ -20,7 +20,7 @@ from django_belay.contract.admission import (
     admit_under_rate,
     debit,
 )
-from django_belay.contract.job import Job, Lease, NewJob
+from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
 from django_belay.exceptions import BelayError, Unavailable
 from django_belay.records import slices
@@ -103,13 +103,14 @@ class ClaimOperations(Operations):
         acks: Sequence[Ack],
         round_: ClaimRound,
         *,
+        logs: Mapping[Lease, JSON] | None = None,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
         from_start: bool = False,  # The journal always does.
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        results, claimed = self._ack_and_claim(acks, round_, demands, limited, now)
+        results, claimed = self._ack_and_claim(acks, logs, round_, demands, limited, now)
         if wanted := limited_demand:
             claimed.jobs.extend(
                 self.claim_limited(
@@ -125,6 +126,7 @@ class ClaimOperations(Operations):
     def _ack_and_claim(
         self,
         acks: Sequence[Ack],
+        logs: Mapping[Lease, JSON] | None,
         round_: ClaimRound,
         demands: Sequence[Demand],
         limited: Sequence[str],
@@ -139,7 +141,8 @@ class ClaimOperations(Operations):
         for index in find_independent_successes(acks):
             lease, outcome = acks[index].lease, acks[index].outcome
             assert isinstance(outcome, Succeeded)
-            successes.append(Success(lease.job_id, lease.attempt, lease.leased_by, outcome.result))
+            log = logs.get(lease) if logs else None
+            successes.append(Success(lease.job_id, lease.attempt, lease.leased_by, outcome.result, log))
             indexes[lease.job_id] = index
         acked, rows, claimable = self.succeed_and_claim(round_, demands, limited, now, successes)
         results: list[AckResult | None] = [None] * len(acks)
