@@ -44,8 +44,10 @@ class Extension(ABC):
         return ()
 
     @abstractmethod
-    def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:
-        """Return the schedules that the framework fires, by name, optionally with those in its own tables."""
+    def get_schedules(
+        self, names: Collection[str] | None, *, reads_database: bool
+    ) -> Mapping[str, HostedSchedule]:
+        """Return all or the named schedules that the framework fires, optionally with those in its own tables."""
 
     @abstractmethod
     def start_worker(self, *, max_rss_bytes: int | None = None) -> None:

@@ -45,6 +45,7 @@ from django_belay.engine.enqueueing.identity import is_undecided, require_decisi
 from django_belay.engine.supervisor.scheduler import (
     Scheduler,
     date_edit,
+    keep_storable,
     merge_entries,
     record_edit,
     track_first_runs,
@@ -90,6 +91,8 @@ __all__ = [
 ]
 
 MAX_NEXT_RUNS = 1_000
+#: The stored names that an unknown name is compared with, to suggest one.
+MAX_COMPARED_NAMES = 100
 
 Origin = Literal["settings", "row", "row over settings"]
 
@@ -142,7 +145,7 @@ class Schedule:
 
 def get(name: str) -> Schedule:
     """Return the schedule with the given name."""
-    return _Schedules.read().get(name)
+    return _Schedules.read([name]).get(name)
 
 
 def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Sequence[datetime]:
@@ -157,7 +160,7 @@ def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Se
         raise InvalidCron(f"count must be an integer from 0 to {MAX_NEXT_RUNS:,}, got {count!r:.60}.")
     if after is not None and (after := to_aware(after)) is None:
         raise InvalidCron(f"'after' {MUST_BE_AWARE}")
-    entry = _Schedules.read().find(name)
+    entry = _Schedules.read([name]).find(name)
     if isinstance(entry, HostedSchedule) and not entry.has_expression:
         raise InvalidCron(f"The times of schedule {name!r:.80} are decided by {entry.scheduler}'s scheduler.")
     slots = parse_schedule(entry.expression, entry.timezone).after(after or _now())
@@ -203,7 +206,7 @@ def put(
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
     row = _build_row(name, expression, kind, input, timezone, schema, catch_up, paused, options)
-    entries = _Schedules.read()
+    entries = _Schedules.read([name])
     existing, before = entries.rows.get(name), entries.merged.get(name)
     if existing is None or _comparable(existing) != _comparable(row):
         storage, now = _storage(), _now()
@@ -229,7 +232,7 @@ def check(
 ) -> Schedule:
     """Validate the arguments as ``put()`` does, and return the schedule without storing it."""
     row = _build_row(name, expression, kind, input, timezone, schema, catch_up, paused, options)
-    entries = _Schedules.read()
+    entries = _Schedules.read([name])
     return _Schedules(entries.settings, {**entries.rows, name: row}).get(name)
 
 
@@ -254,7 +257,7 @@ def delete(name: str) -> None:
     Raises:
         InvalidCron: The schedule does not exist, or exists only in the settings.
     """
-    entries = _Schedules.read()
+    entries = _Schedules.read([name])
     entry, restored = entries.find(name), entries.settings.get(name)
     if entries.get_origin(name) == "settings":
         setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
@@ -278,7 +281,7 @@ def run_now(name: str) -> JobHandle:
         EnqueueError: The schedule does not exist, is external, or has invalid options or input.
     """
     now = _now()
-    entry = _Schedules.read().find(name)
+    entry = _Schedules.read([name]).find(name)
     _reject_external(entry)
     if isinstance(entry, HostedSchedule) and entry.input is None:
         raise InvalidCron(
@@ -314,8 +317,9 @@ def find_names(search: str = "") -> Sequence[str]:
 
 def get_many(names: Iterable[str]) -> Sequence[Schedule]:
     """Return those of the named schedules that exist."""
-    entries = _Schedules.read()
-    return entries.describe(name for name in names if name in entries.merged)
+    names = keep_storable(names)
+    entries = _Schedules.read(names)
+    return entries.describe([name for name in names if name in entries.merged])
 
 
 def make_scheduler(storage: Storage, *, clock: Clock | None = None, fires_hosted: bool = True) -> Scheduler:
@@ -344,20 +348,22 @@ class _Schedules:
     rows: Mapping[str, CronRow]
 
     @classmethod
-    def read(cls) -> _Schedules:
-        return cls(
-            get_settings_schedules(reads_database=True), {row.name: row for row in _storage().list_crons()}
-        )
+    def read(cls, names: Sequence[str] | None = None) -> _Schedules:
+        """Read all schedules, or only the named ones."""
+        names = None if names is None else keep_storable(names)
+        settings = get_settings_schedules(names, reads_database=True)
+        rows = _storage().list_crons() if names is None else _storage().find_crons(names)
+        return cls(settings, {row.name: row for row in rows})
 
     @cached_property
     def merged(self) -> dict[str, CronRow]:
         return merge_entries(self.settings, self.rows.values())
 
     def find(self, name: str) -> CronRow:
-        merged = self.merged
-        if name in merged:
-            return merged[name]
-        matches = difflib.get_close_matches(name, merged, n=3) if isinstance(name, str) else []
+        if name in self.merged:
+            return self.merged[name]
+        known = {*get_settings_schedules(), *_storage().list_cron_names(limit=MAX_COMPARED_NAMES)}
+        matches = difflib.get_close_matches(name, known, n=3) if isinstance(name, str) else []
         suggestions = " or ".join(map(repr, matches))
         hint = f"Did you mean {suggestions}?" if matches else "Run 'belay_cron list' to see all schedules."
         raise InvalidCron(f"Unknown schedule {name!r:.80}. {hint}")
@@ -365,9 +371,13 @@ class _Schedules:
     def get(self, name: str) -> Schedule:
         return self.describe([self.find(name).name])[0]
 
-    def describe(self, names: Iterable[str]) -> Sequence[Schedule]:
-        storage, now = _storage(), _now()
-        last_slots, records, described = storage.last_cron_slots(), storage.list_cron_records(), []
+    def describe(self, names: Sequence[str]) -> Sequence[Schedule]:
+        storage, now, storable = _storage(), _now(), keep_storable(names)
+        last_slots, records, described = (
+            storage.last_cron_slots(storable),
+            storage.list_cron_records(storable),
+            [],
+        )
         for name in names:
             last_slot, (recorded_slot, last_run) = last_slots.get(name), records.get(name, (None, None))
             if last_slot is not None and (recorded_slot is None or recorded_slot < last_slot):
@@ -448,7 +458,7 @@ def _build_row(
     parse_schedule(expression, timezone)
     if catch_up is not None and catch_up not in CATCH_UP:
         raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")
-    entries = _Schedules.read()
+    entries = _Schedules.read([name])
     existing, configured = entries.merged.get(name), entries.settings.get(name)
     _reject_external(existing)
     require_zone(expression, timezone or (configured.timezone if configured else None))
@@ -518,7 +528,7 @@ def _as_json(value: JSON) -> JSON:
 
 
 def _set_paused(name: str, *, paused: bool) -> Schedule:
-    entries = _Schedules.read()
+    entries = _Schedules.read([name])
     entry = entries.find(name)
     if entry.paused == paused:
         return get(name)

@@ -119,7 +119,7 @@ class JournalDriver:
 
     def has_schedule_fired(self) -> bool:
         self.archive.poll()
-        return CRON_NAME in self._retry(lambda store: store.last_cron_slots())
+        return CRON_NAME in self._retry(lambda store: store.last_cron_slots([CRON_NAME]))
 
     def stop_schedule(self) -> None:
         self._retry(lambda store: store.pause_cron(CRON_NAME, now=_now()))

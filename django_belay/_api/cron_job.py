@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
@@ -58,13 +58,16 @@ class HostedSchedule(CronRow):
         return self.has_expression and self.input is not None
 
 
-def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow]:
-    """Return the schedules of extensions and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
+def get_settings_schedules(
+    names: Collection[str] | None = None, *, reads_database: bool = False
+) -> dict[str, CronRow]:
+    """Return all or the named schedules of extensions and ``BELAY["CRONS"]``, by name. ``CRONS`` takes precedence."""
     entries: dict[str, CronRow] = {}
     for extension in registry.extensions:
-        entries.update(extension.get_schedules(reads_database=reads_database))
-    for cron in conf.get().crons.values():
-        entries[cron.name] = replace(cron, input=dict(cron.input), opts=dict(cron.opts))
+        entries.update(extension.get_schedules(names, reads_database=reads_database))
+    crons = conf.get().crons
+    for name in crons if names is None else filter(crons.__contains__, names):
+        entries[name] = replace(crons[name], input=dict(crons[name].input), opts=dict(crons[name].opts))
     return entries
 
 

@@ -127,7 +127,7 @@ class CronForm(forms.Form):
         name = clean(self.cleaned_data["name"])
         if name in UNROUTABLE_NAMES:
             raise forms.ValidationError(_("This name cannot be used in a URL."))
-        if name in schedules.find_names():
+        if schedules.get_many([name]):
             raise forms.ValidationError(_("A schedule with this name already exists."))
         return name
 

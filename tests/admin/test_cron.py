@@ -385,3 +385,15 @@ def test_list_is_paged_and_searched(
         page = admin_client.get(LIST, params)
     names = re.findall(r'<th scope="row"><a href="[^"]*">([^<]*)', page.content.decode())
     assert (len(names), unescape(names[0]) if names else None) == (count, first)
+
+
+def test_pages_of_one_schedule_do_not_read_the_others(
+    admin_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schedules.put("other", "@hourly", "belay_testapp.echo", {"value": 1})
+    monkeypatch.setattr(type(storage()), "list_crons", lambda _: pytest.fail("It read all."))
+    assert "already exists" in page_text(admin_client.post(ADD, {**ENTRY, "name": "other"}))
+    assert admin_client.get(page_url("cron_change", "other")).status_code == 200
+    for action in ("pause", "resume", "run", "delete"):
+        assert admin_client.post(page_url("cron_do", "other", action), {"sure": "1"}).status_code == 302
+    assert not schedules.get_many(["other"])

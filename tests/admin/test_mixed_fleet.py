@@ -62,7 +62,7 @@ def test_scheduler_leaves_an_elixir_schedule(belay_clock: SimClock, caplog: pyte
     put_elixir_cron()
     with caplog.at_level("INFO", "django_belay"):
         run_scheduler(belay_clock)
-    assert (Job.objects.count(), storage().last_cron_slots()) == (0, {})
+    assert (Job.objects.count(), storage().last_cron_slots(["theirs"])) == (0, {})
     [message] = caplog.messages
     assert message.startswith("Skipping schedule 'theirs'")
 

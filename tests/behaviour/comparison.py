@@ -29,6 +29,7 @@ MISSING_ID = 5
 _DIGITS = re.compile(r"\d{9,}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_LIMIT = 1_000_000
+SCHEDULES = ("nightly", "hourly")
 
 
 class BackendMismatch(AssertionError):
@@ -176,7 +177,7 @@ class Comparison:
         self.compare("the queue stats", lambda b: b.reader().queue_stats(now=now))
         self.compare_queues()
         self.compare("the schedules", lambda b: b.reader().list_crons())
-        self.compare("the last slots", lambda b: b.reader().last_cron_slots())
+        self.compare("the last slots", lambda b: b.reader().last_cron_slots(SCHEDULES))
 
     def compare_job(self, number: int) -> None:
         """Compare a job's steps, events, status and children."""

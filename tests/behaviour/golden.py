@@ -99,7 +99,7 @@ def dump_state(store: JournalStore, *, now: datetime) -> dict[str, Any]:
         "signals": [signal for scope in scopes for signal in store.list_signals(scope)],
         "queues": store.list_queues(),
         "crons": store.list_crons(),
-        "slots": store.last_cron_slots(),
+        "slots": store.last_cron_slots(["nightly"]),
         # The counting limit is not part of the stored state.
         "counts": [
             {name: count for name, count in dataclasses.asdict(stats).items() if name != "stopped_at"}

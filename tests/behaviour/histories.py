@@ -35,7 +35,7 @@ from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
 from django_belay.storage.postgres.store import PostgresStore
-from tests.behaviour.comparison import Backend, Comparison, claim_order
+from tests.behaviour.comparison import SCHEDULES, Backend, Comparison, claim_order
 from tests.behaviour.operations import claim_under_limits, claim_unlimited
 
 MS = timedelta(milliseconds=1)
@@ -44,7 +44,6 @@ QUEUES = ("north", "south")
 WORKFLOWS = ("flow", "other")
 MEMBERS = ("a", "b", "c", "d")
 SIGNALS = ("go", "stop", "$children")
-SCHEDULES = ("nightly", "hourly")
 STEPS = ("one", "two", "$await:go:1:until", "$await:go:2:until")
 KEYS = ("u", "v")
 
@@ -307,7 +306,7 @@ class StorageMachine(RuleBasedStateMachine):
         now = self.tick()
         build = self.job_builder({**drawn, "cron_name": name, "cron_slot": slot}, now)
         self.comparison.apply(f"fire {name} {slot} {drawn}", lambda b: b.store.fire_cron(build(b), now=now))
-        self.comparison.compare("the last slots", lambda b: b.reader().last_cron_slots())
+        self.comparison.compare("the last slots", lambda b: b.reader().last_cron_slots(SCHEDULES))
 
     def round(self, now: datetime) -> ClaimRound:
         self.rounds += 1
@@ -944,7 +943,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.comparison.log.append(f"{action} {row if action == 'put_cron' else name}")
         self.comparison.compare(action, calls[action])
         self.comparison.compare("the schedules", lambda b: b.reader().list_crons())
-        self.comparison.compare("the last slots", lambda b: b.reader().last_cron_slots())
+        self.comparison.compare("the last slots", lambda b: b.reader().last_cron_slots(SCHEDULES))
 
     @rule(
         ids=st.one_of(st.none(), job_number_lists),

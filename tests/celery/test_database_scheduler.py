@@ -150,3 +150,27 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
         assert (counts.pop("null"), counts.pop("once"), counts.pop("row")) == (1, 1, 1)
         assert counts.keys() <= {"celery.backend_cleanup"}
     assert not report["enabled"]
+
+
+def test_one_schedule_and_the_host_do_not_read_all_rows(project):
+    create(project, SCHEDULER, settings='INSTALLED_APPS += ["django_celery_beat"]')
+    script = """
+    from unittest.mock import patch
+    from django.db.models.signals import post_init
+    from django_celery_beat.models import IntervalSchedule, PeriodicTask
+
+    every, read = IntervalSchedule.objects.create(every=1, period="hours"), set()
+    for name in "abc":
+        PeriodicTask.objects.create(name=name, task="record", interval=every)
+    post_init.connect(lambda instance, **_: read.add(instance.name), PeriodicTask, weak=False)
+    with patch.object(type(storage), "list_crons", side_effect=AssertionError):
+        assert schedules.pause("b").paused
+        print(read)
+        scheduler = host()
+        tick(scheduler)
+        assert not scheduler.history.may_fire(scheduler.schedule["b"])
+        schedules.resume("b")
+        scheduler.history.refresh()
+        assert scheduler.history.may_fire(scheduler.schedule["b"])
+    """
+    assert project.python(HOST + script).strip() == "{'b'}"

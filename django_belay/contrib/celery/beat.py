@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -58,12 +58,12 @@ def to_entry_fields(name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
     return {**fields, "name": name, "options": _read_options(entry)}
 
 
-def get_schedules(app: Celery) -> dict[str, HostedSchedule]:
-    """Return the entries of ``beat_schedule`` by name, except those that are too malformed to describe."""
-    rows = {}
-    for name, entry in get_entries(app).items():
+def get_schedules(app: Celery, names: Collection[str] | None) -> dict[str, HostedSchedule]:
+    """Return all or the named entries of ``beat_schedule``, except those that are too malformed to describe."""
+    rows, entries = {}, get_entries(app)
+    for name in entries if names is None else filter(entries.__contains__, names):
         with suppress(Exception):  # The checks report it.
-            rows[name] = build_schedule(app, name, entry)
+            rows[name] = build_schedule(app, name, entries[name])
     return rows
 
 

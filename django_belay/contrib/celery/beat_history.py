@@ -7,7 +7,7 @@ slots cannot: since when each entry has had its timing, and runs that enqueued n
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -24,12 +24,12 @@ from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import beat
 from django_belay.contrib.celery.beat_timing import describe_timing, find_timing
 from django_belay.contrib.celery.current import scheduled_enqueue
-from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH
+from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH, keep_storable
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import Unavailable
 from django_belay.parsing.cron import Interval, Schedule, parse_schedule
 from django_belay.records.reserved import BEAT_RUN, CRON_SCOPE
-from django_belay.storage.base import CronRow, Storage
+from django_belay.storage.base import Storage
 
 ENTRIES_SIGNAL = "beat entries"
 RETRY_S = 0.5
@@ -54,7 +54,8 @@ class History:
         self._storage = storage
         self._stopping = stopping
         self._slots: dict[str, datetime] = {}
-        self._stored: dict[str, CronRow] = {}
+        # Whether a stored schedule has the name of each entry that the scheduler has shown.
+        self._is_stored: dict[str, bool] = {}
         self._reserved: dict[str, tuple[datetime, bool]] = {}
         self._reported: set[str] = set()
         signal = storage.find_signal([CRON_SCOPE], ENTRIES_SIGNAL)
@@ -63,15 +64,29 @@ class History:
         rows = signal.payload if signal else ()
         self._known = {name: Known(timing, datetime.fromisoformat(since)) for name, timing, since in rows}
         self._saved: tuple[dict[str, Known], datetime] | None = None
-        self.refresh()
+        self._read(self._known)
 
     def refresh(self) -> bool:
-        """Read the slots and the stored schedules. Return whether another scheduler has fired an entry."""
-        before, self._slots = self._slots, self._storage.last_cron_slots()
-        self._stored = {row.name: row for row in self._storage.list_crons()}
-        for name in self._stored:  # Runs that a pause or a stored schedule replaces are not made up for.
-            self._known.pop(name, None)
+        """Read the entries' slots and stored schedules again. Return whether another scheduler has fired an entry."""
+        before = dict(self._slots)
+        self._read(self._is_stored)
         return any(self._slots.get(name) != before.get(name) for name in self._known)
+
+    def _watch(self, name: str) -> None:
+        if name not in self._is_stored:
+            self._read([name])
+
+    def _read(self, entries: Iterable[str]) -> None:
+        names = list(entries)
+        storable = keep_storable(names)
+        slots = self._storage.last_cron_slots(storable)
+        stored = {row.name for row in self._storage.find_crons(storable)}
+        for name in names:
+            self._is_stored[name] = name in stored
+            self._slots.pop(name, None)
+        self._slots.update(slots)
+        for name in stored:  # Runs that a pause or a stored schedule replaces are not made up for.
+            self._known.pop(name, None)
 
     def save(self) -> None:
         now = conf.clock().now()
@@ -87,6 +102,8 @@ class History:
         return bool(is_same and known and slot and slot > known.since and not entry.total_run_count)
 
     def restore_all(self, entries: Mapping[str, ScheduleEntry]) -> None:
+        self._is_stored = {name: is_stored for name, is_stored in self._is_stored.items() if name in entries}
+        self._read(entries.keys() - self._is_stored.keys())
         for entry in entries.values():
             self.restore(entry)
         self._is_upgrade = False
@@ -94,6 +111,7 @@ class History:
 
     def restore(self, entry: ScheduleEntry) -> None:
         """Set an entry's ``last_run_at``. A new or edited entry starts from the scheduler's own value."""
+        self._watch(entry.name)
         name, timing, slot = entry.name, describe_timing(entry.schedule), self._slots.get(entry.name)
         known = self._known.get(name)
         if known is None or known.timing != timing:
@@ -126,6 +144,7 @@ class History:
 
     def may_fire(self, entry: ScheduleEntry) -> bool:
         """Return whether to send a due entry's task."""
+        self._watch(entry.name)
         if self._is_replaced(entry.name):
             return False
         if problem := beat.find_task_problem(self._app, entry.task):
@@ -138,16 +157,14 @@ class History:
         return False
 
     def _is_replaced(self, name: str) -> bool:
-        return name in self._stored or name in conf.get().crons
+        return self._is_stored[name] or name in conf.get().crons
 
     def _was_imported(self, entry: ScheduleEntry) -> bool:
         if not (apps.is_installed("django_celery_beat") and hasattr(entry, "model")):
             return False
         from django_belay.contrib.celery.beat_rows import was_enqueued_by_import
 
-        return was_enqueued_by_import(
-            self._storage, entry.model, self._stored.values(), is_first_host=self._is_first_host
-        )
+        return was_enqueued_by_import(self._storage, entry.model, is_first_host=self._is_first_host)
 
     @contextmanager
     def firing(self, entry: ScheduleEntry) -> Iterator[None]:

@@ -55,7 +55,7 @@ def _import_task(app: Celery, task: PeriodicTask, existing: Schedule | None, *, 
     """Return the action, followed by its details."""
     if task.name == CLEANUP or task.name in (app.conf.beat_schedule or {}):
         # Beat overwrites this row at each start, except for its enabled field.
-        entry = get_schedules(app).get(task.name)
+        entry = get_schedules(app, [task.name]).get(task.name)
         if task.enabled or entry is None or entry.paused or existing is None or existing.updated_at:
             return ["skip", "Beat copied it from the Celery settings, which workers read directly."]
         if apply:

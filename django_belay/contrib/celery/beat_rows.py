@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -23,16 +23,15 @@ from django_belay.registry import registry
 from django_belay.storage.base import CronRow, Storage
 
 
-def read_tasks() -> list[PeriodicTask]:
+def read_tasks(names: Collection[str] | None = None) -> list[PeriodicTask]:
+    tasks = PeriodicTask.objects.select_related("interval", "crontab", "clocked", "solar").order_by("name")
     with transaction.atomic(router.db_for_read(PeriodicTask)):  # An error must not fail the caller's.
-        return list(
-            PeriodicTask.objects.select_related("interval", "crontab", "clocked", "solar").order_by("name")
-        )
+        return list(tasks if names is None else tasks.filter(name__in=names))
 
 
-def add_schedules(app: Celery, schedules: dict[str, HostedSchedule]) -> None:
+def add_schedules(app: Celery, schedules: dict[str, HostedSchedule], names: Collection[str] | None) -> None:
     """Add the rows to the entries of ``beat_schedule``. The scheduler keeps a row for each of those too."""
-    for task in read_tasks():
+    for task in read_tasks(names):
         if task.name in schedules:
             schedules[task.name] = replace(schedules[task.name], paused=not task.enabled)
         elif task.enabled or not task.one_off:  # Finished one-off tasks accumulate.
@@ -78,9 +77,7 @@ def find_problems(app: Celery, stored: Iterable[CronRow]) -> Iterator[str]:
         )
 
 
-def was_enqueued_by_import(
-    storage: Storage, task: PeriodicTask, stored: Iterable[CronRow], *, is_first_host: bool
-) -> bool:
+def was_enqueued_by_import(storage: Storage, task: PeriodicTask, *, is_first_host: bool) -> bool:
     """Return whether an import may have handled a clocked task. The import leaves its row enabled."""
     if task.clocked is None:
         return False
@@ -90,7 +87,7 @@ def was_enqueued_by_import(
     kept_for, run_at = policy.get_period("succeeded", task.task), get_clocked_time(task)
     if kept_for is None or not to_aware(task.date_changed) < run_at < datetime.now(UTC) - kept_for:
         return False
-    if not (is_first_host or any(map(_is_imported, stored))):
+    if not (is_first_host or any(map(_is_imported, storage.list_crons()))):
         return False
     cron_log.warning(
         "Skipping the periodic task %r, which was due at %s. An imported job may have run and been pruned.",

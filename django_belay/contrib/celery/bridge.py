@@ -95,15 +95,17 @@ class Bridge(Extension):
     def get_added_queues(self) -> Collection[str]:
         return self._added_queues
 
-    def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:
+    def get_schedules(
+        self, names: Collection[str] | None, *, reads_database: bool
+    ) -> Mapping[str, HostedSchedule]:
         if not self.settings.beat:
             return {}
-        schedules = beat.get_schedules(self.app)
+        schedules = beat.get_schedules(self.app, names)
         if reads_database and beat.runs_periodic_tasks(self.app):
             from django_belay.contrib.celery import beat_rows
 
             with suppress(DatabaseError):  # The worker reports it. Other schedules must still be usable.
-                beat_rows.add_schedules(self.app, schedules)
+                beat_rows.add_schedules(self.app, schedules, names)
         return schedules
 
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:

@@ -54,6 +54,15 @@ class FiredSlot:
     inserted: Inserted
 
 
+def keep_storable(names: Iterable[object]) -> list[str]:
+    """Return the names that a stored schedule can have. Looking up any other would be an error in the storage."""
+    return [
+        name
+        for name in names
+        if isinstance(name, str) and "\0" not in name and name.encode(errors="replace").decode() == name
+    ]
+
+
 def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> dict[str, CronRow]:
     """Return all schedules by name, including paused ones, with stored rows overriding the settings.
 
@@ -140,7 +149,7 @@ class Scheduler:
         """
         now = now or self._clock.now()
         entries = merge_entries(self._settings, self._storage.list_crons())
-        last_slots = self._storage.last_cron_slots()
+        last_slots = self._storage.last_cron_slots(keep_storable(entries))
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
         entries = self._skip_external(entries)
         if entries.keys() - last_slots.keys():
@@ -408,7 +417,7 @@ def date_edit(storage: Storage, before: CronRow, after: CronRow, now: datetime) 
     """
     if before.paused or _timing(before) != _timing(after):
         return now
-    last = storage.last_cron_slots().get(before.name)
+    last = storage.last_cron_slots([before.name]).get(before.name)
     # Another SDK may have fired a slot and pruned its job.
     if last is None and isinstance(before, ForeignCronRow):
         return now

@@ -149,7 +149,7 @@ def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _R
 
 
 def _exists(name: str) -> bool:
-    return name in schedules.find_names()
+    return bool(schedules.get_many([name]))
 
 
 def _fail_if_external(schedule: Schedule) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, Protocol
@@ -96,17 +97,25 @@ class RuntimeStorage(Protocol):
     @read()
     def list_crons(self) -> list[CronRow]: ...
 
+    @read()
+    def find_crons(self, names: Sequence[str]) -> list[CronRow]:
+        """Return those of the named schedules that are stored."""
+
+    @read()
+    def list_cron_names(self, *, limit: int) -> list[str]:
+        """Return the names of up to ``limit`` stored schedules, in any order."""
+
     def pause_cron(self, name: str, *, now: datetime) -> bool: ...
 
     def resume_cron(self, name: str, *, now: datetime) -> bool: ...
 
     @read()
-    def last_cron_slots(self) -> dict[str, datetime]:
-        """Return each schedule's most recent slot that was fired or skipped."""
+    def last_cron_slots(self, names: Sequence[str]) -> dict[str, datetime]:
+        """Return each named schedule's most recent slot that was fired or skipped."""
 
     @read()
-    def list_cron_records(self) -> dict[str, tuple[datetime | None, datetime | None]]:
-        """Return each schedule's last recorded slot and last recorded run. Other SDKs record neither."""
+    def list_cron_records(self, names: Sequence[str]) -> dict[str, tuple[datetime | None, datetime | None]]:
+        """Return each named schedule's last recorded slot and last recorded run. Other SDKs record neither."""
 
     def record_cron_run(self, name: str, *, now: datetime) -> None:
         """Record that a schedule's job was enqueued by hand. This does not affect its slots."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 
 from django_belay.contract.job import JSON, NewJob
@@ -11,7 +12,7 @@ from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import from_row, json_text, to_params
-from django_belay.storage.postgres.session import Transaction, atomically
+from django_belay.storage.postgres.session import Rows, Transaction, atomically
 from django_belay.storage.postgres.succession import list_awaited_keys
 
 _TABLE_STATS = ("rows", "dead_rows", "vacuumed_s")
@@ -81,8 +82,13 @@ class RuntimeMixin(LineMixin):
         return bool(self.session.run("delete_cron", {"name": name}))
 
     def list_crons(self) -> list[CronRow]:
-        rows = self.session.run("list_crons")
-        return [from_row(ForeignCronRow if foreign else CronRow, row) for *row, foreign in rows]
+        return _to_crons(self.session.run("list_crons"))
+
+    def find_crons(self, names: Sequence[str]) -> list[CronRow]:
+        return _to_crons(self.session.run("find_crons", {"names": list(names)}))
+
+    def list_cron_names(self, *, limit: int) -> list[str]:
+        return [name for (name,) in self.session.run("list_cron_names", {"limit": limit})]
 
     def pause_cron(self, name: str, *, now: datetime) -> bool:
         return bool(self.session.run("set_cron_paused", {"name": name, "paused": True, "now": now}))
@@ -90,11 +96,12 @@ class RuntimeMixin(LineMixin):
     def resume_cron(self, name: str, *, now: datetime) -> bool:
         return bool(self.session.run("set_cron_paused", {"name": name, "paused": False, "now": now}))
 
-    def last_cron_slots(self) -> dict[str, datetime]:
-        return dict(self.session.run("last_cron_slots"))
+    def last_cron_slots(self, names: Sequence[str]) -> dict[str, datetime]:
+        return dict(self.session.run("last_cron_slots", {"names": list(names)}))
 
-    def list_cron_records(self) -> dict[str, tuple[datetime | None, datetime | None]]:
-        return {name: (slot, run) for name, slot, run in self.session.run("list_cron_records")}
+    def list_cron_records(self, names: Sequence[str]) -> dict[str, tuple[datetime | None, datetime | None]]:
+        rows = self.session.run("list_cron_records", {"names": list(names)})
+        return {name: (slot, run) for name, slot, run in rows}
 
     def record_cron_run(self, name: str, *, now: datetime) -> None:
         self.session.run("record_cron_run", {"name": name, "at": now})
@@ -130,3 +137,7 @@ class RuntimeMixin(LineMixin):
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         self.session.run("register_waiter", {"job_id": job_id, "until": until, "now": now})
+
+
+def _to_crons(rows: Rows) -> list[CronRow]:
+    return [from_row(ForeignCronRow if foreign else CronRow, row) for *row, foreign in rows]

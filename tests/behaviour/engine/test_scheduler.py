@@ -457,7 +457,7 @@ def test_clock_that_jumps_ahead_fires_no_future_slot(
     scheduler.tick()
     wrong.advance(timedelta(days=1))
     scheduler.tick()
-    assert store.last_cron_slots() == {}
+    assert store.last_cron_slots(["tick"]) == {}
     assert scheduler.get_delay_s() == 20
     for each in (clock, wrong):
         each.advance(MINUTE)
@@ -671,7 +671,7 @@ def test_uncommitted_unique_key_does_not_block_other_schedules(
         )
         with pytest.raises(Contended):
             scheduler.fire_due()
-        assert list(store.last_cron_slots()) == ["free"]
+        assert list(store.last_cron_slots(list(entries))) == ["free"]
 
 
 def test_slot_with_duplicate_unique_key_counts_as_fired(store: Storage, clock: SimClock) -> None:

@@ -39,7 +39,7 @@ class FakeStorage:
     def list_crons(self) -> list[CronRow]:
         return []
 
-    def last_cron_slots(self) -> dict[str, datetime]:
+    def last_cron_slots(self, names: list[str]) -> dict[str, datetime]:
         return {"tick": max(self.fired)} if self.fired else {}
 
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:

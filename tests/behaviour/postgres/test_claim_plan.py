@@ -472,6 +472,26 @@ def test_sliced_claim_reads_only_its_own_counters(
         assert_reads_few_rows(plan, name, get_plan.__name__)
 
 
+@pytest.mark.release
+def test_statements_about_one_schedule_do_not_read_the_others(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "WITH g AS (SELECT n::text AS name FROM generate_series(1, %s) AS n),"
+        " c AS (INSERT INTO belay_crons (name, expression, worker, updated_at) SELECT name, '', 'k', now() FROM g),"
+        " x AS (INSERT INTO belay_x_crons (name) SELECT name FROM g),"
+        " s AS (INSERT INTO belay_x_cron_slots SELECT name, now(), now() FROM g)"
+        " INSERT INTO belay_jobs (kind, queue, cron_name, cron_slot, inserted_at)"
+        " SELECT 'k', 'q', j.*, now() FROM g,"
+        " LATERAL (VALUES (name, now()), ('1', now() - name::int * interval '1 min')) AS j",
+        [BACKLOG],
+    )
+    connection.execute("ANALYZE")
+    for name in ("find_crons", "list_cron_names", "last_cron_slots", "list_cron_records"):
+        for get_plan in (explain, explain_generic):
+            plan = get_plan(connection, name, {"names": ["1", "unknown"], "limit": 2})
+            assert_reads_few_rows(plan, name, get_plan.__name__)
+            assert plan[0]["Total Cost"] < 1_000
+
+
 def test_cleanup_scan_does_not_read_older_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, started_at, finished_at) "

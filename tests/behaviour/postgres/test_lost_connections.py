@@ -182,7 +182,7 @@ def test_slot_missed_during_outage_fires_afterward(
     with pytest.raises(Unavailable):
         tick()
     tick()
-    assert list(store.last_cron_slots()) == ["each"]
+    assert list(store.last_cron_slots(["each"])) == ["each"]
 
 
 @pytest.fixture

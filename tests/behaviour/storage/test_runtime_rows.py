@@ -30,7 +30,7 @@ from django_belay.storage.postgres import read
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import ack_job, add, add_running, claim_unlimited, make_awaiting
+from tests.behaviour.operations import ack_job, add, add_running, claim, claim_unlimited, make_awaiting
 
 CRON = CronRow(
     name="nightly", expression="0 3 * * *", kind="shop.report", input={"a": 1}, opts={"queue": "q"}
@@ -145,11 +145,34 @@ def slot(clock: SimClock, **columns: Any) -> NewJob:
     return NewJob(**{"kind": "k", "cron_name": "c", "cron_slot": clock.now(), **columns})
 
 
+def test_reads_return_only_the_named_schedules(store: Storage, clock: SimClock) -> None:
+    now, names = clock.now(), ["b", "unknown"]
+    for name in "abc":
+        store.put_cron(
+            CronRow(name=name, expression="@daily", kind="k", input={}, opts={}, timezone="UTC"), now=now
+        )
+        store.fire_cron(slot(clock, cron_name=name), now=now)
+    assert store.find_crons(names) == [store.list_crons()[1]]
+    assert store.last_cron_slots(names) == {"b": now}
+    assert store.list_cron_records(names) == {"b": (now, now)}
+    assert len(store.list_cron_names(limit=2)) == 2
+    assert sorted(store.list_cron_names(limit=4)) == ["a", "b", "c"]
+
+
+def test_last_slot_of_other_sdk_outlasts_its_job_finishing(store: Storage, clock: SimClock) -> None:
+    newest = clock.now()
+    store.insert_jobs([slot(clock)], now=newest)
+    [job] = claim(store, clock)
+    store.insert_jobs([slot(clock, cron_slot=newest - timedelta(minutes=1))], now=newest)
+    ack_job(store, clock, job)
+    assert store.last_cron_slots(["c"]) == {"c": newest}
+
+
 def test_slot_fires_once(store: Storage, clock: SimClock) -> None:
     fired = store.fire_cron(slot(clock), now=clock.now())
     assert fired is not None
     assert store.fire_cron(slot(clock), now=clock.now()) is None
-    assert store.last_cron_slots() == {"c": clock.now()}
+    assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
     assert store.get_job(fired.job_id).cron_slot == clock.now()
 
 
@@ -174,12 +197,12 @@ def test_slot_does_not_fire_again_after_job_is_pruned(
     store.fire_cron(slot(clock), now=clock.now())
     connection.execute("DELETE FROM belay_jobs")
     assert store.fire_cron(slot(clock), now=clock.now()) is None
-    assert store.last_cron_slots() == {"c": clock.now()}
+    assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
 
 
 def test_slot_fired_by_other_sdk_does_not_fire_again(store: Storage, clock: SimClock) -> None:
     store.insert_jobs([slot(clock), slot(clock, cron_name="other")], now=clock.now())
-    assert store.last_cron_slots() == {"c": clock.now(), "other": clock.now()}
+    assert store.last_cron_slots(["c", "other"]) == {"c": clock.now(), "other": clock.now()}
     assert store.fire_cron(slot(clock), now=clock.now()) is None
     assert len(store.list_jobs(JobFilter(), limit=10)) == 2
 
@@ -189,7 +212,7 @@ def test_slot_with_held_unique_key_returns_existing_job(store: Storage, clock: S
     [held] = store.insert_jobs([NewJob(kind="k", **key)], now=clock.now())  # type: ignore[arg-type]
     fired = store.fire_cron(slot(clock, **key), now=clock.now())
     assert fired == Inserted(job_id=held.job_id, state="ready", duplicate=True)
-    assert store.last_cron_slots() == {"c": clock.now()}
+    assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
 
 
 def test_slot_is_not_recorded_if_insert_fails(
@@ -198,7 +221,7 @@ def test_slot_is_not_recorded_if_insert_fails(
     store = make_postgres_store()
     with pytest.raises(StorageError, match="null"):
         store.fire_cron(replace(slot(clock), kind=None), now=clock.now())  # type: ignore[arg-type]
-    assert store.last_cron_slots() == {}
+    assert store.last_cron_slots(["c", "other"]) == {}
 
 
 def test_heartbeat_replaces_previous_heartbeat(store: Storage, clock: SimClock) -> None:

@@ -567,6 +567,27 @@ def test_unknown_name_suggests_closest_match(operation: Any) -> None:
         operation("digst")
 
 
+@pytest.mark.parametrize("name", ["a\0b", "\ud800", 7, None])
+def test_name_that_cannot_be_stored_is_unknown(name: Any) -> None:
+    with pytest.raises(InvalidCron, match="Unknown schedule"):
+        schedules.get(name)
+
+
+def test_one_schedule_is_read_and_changed_without_reading_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    schedules.put("other", "@daily", ECHO, {"value": 1})
+    monkeypatch.setattr(
+        type(storage_for_client().storage), "list_crons", lambda _: pytest.fail("It read all.")
+    )
+    with settings_with(CRONS={"a,b": {"expression": "@hourly", "kind": ECHO, "input": {"value": 1}}}):
+        for save in (schedules.check, schedules.put, schedules.put):
+            save("a,b", "@daily", ECHO, {"value": 1})
+        schedules.put("a,b", "@daily", ECHO, {"value": 2})
+        for action in ("next", "pause", "resume", "run", "delete", "pause", "resume"):
+            call_command("belay_cron", action, "a,b", stdout=io.StringIO())
+        with pytest.raises(InvalidCron, match="Did you mean 'other'"):
+            schedules.get("othr")
+
+
 def test_run_now_does_not_affect_regular_runs(clock: SimClock) -> None:
     schedules.put("echo", "* * * * *", ECHO, {"value": 1}, queue="night", paused=True)
     handles = [schedules.run_now("echo") for _ in range(2)]

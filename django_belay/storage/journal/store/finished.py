@@ -125,9 +125,9 @@ class FinishedJobs:
     def find_slot_holder(self, cron_name: str, slot: int) -> int | None:
         return max(self._list_ids("slot_holders", cron_name, slot), default=None)
 
-    def list_last_slots(self) -> list[tuple[str, int]]:
-        """Return the name and the latest slot of each schedule."""
-        return self._query("last_slots")
+    def find_last_slot(self, cron_name: str) -> int:
+        """Return a schedule's latest slot, or 0."""
+        return int(self._query("last_slot", cron_name)[0][0] or 0)
 
     def count_failed(self) -> dict[str, int]:
         """Return the number of failed jobs in each queue."""

@@ -85,7 +85,7 @@ class Indexes:
         #: Unfinished jobs by unique key, separately for keys that are released and kept when a job finishes.
         self.open_keys: dict[str, int] = {}
         self._retained_keys: dict[str, int] = {}
-        self._slots: dict[tuple[str, int], int] = {}
+        self._slots: dict[str, dict[int, int]] = {}
         self.failed = Counter(finished.count_failed())
 
     def get_ready_queue(self, queue: str) -> ReadyQueue:
@@ -147,7 +147,7 @@ class Indexes:
         if row["unique_key"] is not None:
             self._get_key_index(row)[row["unique_key"]] = job_id
         if row["cron_name"] is not None and row["cron_slot"] is not None:
-            self._slots[row["cron_name"], row["cron_slot"]] = job_id
+            self._slots.setdefault(row["cron_name"], {})[row["cron_slot"]] = job_id
 
     def _leave_state(self, row: Row) -> None:
         job_id, state = row["id"], row["state"]
@@ -177,8 +177,11 @@ class Indexes:
         key = row["unique_key"]
         if key is not None and (holders := self._get_key_index(row)).get(key) == job_id:
             del holders[key]
-        if row["cron_name"] is not None and row["cron_slot"] is not None:
-            self._slots.pop((row["cron_name"], row["cron_slot"]), None)
+        if row["cron_name"] in self._slots and row["cron_slot"] is not None:
+            slots = self._slots[row["cron_name"]]
+            slots.pop(row["cron_slot"], None)
+            if not slots:
+                del self._slots[row["cron_name"]]
 
     def _get_key_index(self, row: Row) -> dict[str, int]:
         """Return the index for a job's unique key. A key without a known mode is not indexed."""
@@ -237,11 +240,11 @@ class Indexes:
 
     def find_slot(self, cron_name: str, slot: int) -> int | None:
         """Return the ID of the job for a schedule's slot."""
-        return self._slots.get((cron_name, slot)) or self.finished.find_slot_holder(cron_name, slot)
+        return self._slots.get(cron_name, {}).get(slot) or self.finished.find_slot_holder(cron_name, slot)
 
-    def list_slots(self) -> list[tuple[str, int]]:
-        """Return ``(schedule name, slot)`` pairs that include each schedule's latest slot with a job."""
-        return [*self._slots, *self.finished.list_last_slots()]
+    def find_last_slot(self, cron_name: str) -> int:
+        """Return a schedule's latest slot that has a job, or 0."""
+        return max([self.finished.find_last_slot(cron_name), *self._slots.get(cron_name, ())])
 
     def postpone_expiry(self, until_ms: int) -> None:
         """Prevent leases from expiring before ``until_ms``, including those of later claims."""

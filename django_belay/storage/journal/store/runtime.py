@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, NewJob
@@ -80,14 +82,15 @@ class RuntimeOperations(Operations):
     @locked
     def list_crons(self, txn: Transaction) -> list[CronRow]:
         """Return the stored schedules, ordered by name."""
-        return [
-            CronRow(
-                name=name,
-                **{column: row[column] for column in _CRON_COLUMNS},
-                updated_at=to_datetime(row["updated_at"]),
-            )
-            for name, row in txn.table("crons")
-        ]
+        return [_to_cron(name, row) for name, row in txn.table("crons")]
+
+    @locked
+    def find_crons(self, txn: Transaction, names: Sequence[str]) -> list[CronRow]:
+        return [_to_cron(name, row) for name in names if (row := txn.table_row("crons", name))]
+
+    @locked
+    def list_cron_names(self, txn: Transaction, *, limit: int) -> list[str]:
+        return list(islice(txn.memory.table("crons"), limit))
 
     def pause_cron(self, name: str, *, now: datetime) -> bool:
         return self._set_cron_paused(name, paused=True, now=now)
@@ -105,18 +108,23 @@ class RuntimeOperations(Operations):
         return True
 
     @locked
-    def last_cron_slots(self, txn: Transaction) -> dict[str, datetime]:
-        """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
-        newest = {name: row["slot"] for name, row in txn.table("slots") if row["slot"]}
-        for name, slot in txn.indexes.list_slots():
-            newest[name] = max(slot, newest.get(name, slot))
-        return {name: to_datetime(slot) for name, slot in newest.items()}
+    def last_cron_slots(self, txn: Transaction, names: Sequence[str]) -> dict[str, datetime]:
+        """Return the latest fired slot of each named schedule, from the ``slots`` table and from existing jobs."""
+        newest = {}
+        for name in names:
+            recorded = (txn.table_row("slots", name) or _NO_SLOTS)["slot"]
+            if slot := max(recorded, txn.indexes.find_last_slot(name)):
+                newest[name] = to_datetime(slot)
+        return newest
 
     @locked
-    def list_cron_records(self, txn: Transaction) -> dict[str, tuple[datetime | None, datetime | None]]:
+    def list_cron_records(
+        self, txn: Transaction, names: Sequence[str]
+    ) -> dict[str, tuple[datetime | None, datetime | None]]:
         return {
             name: (to_datetime(row["slot"] or None), to_datetime(row["fired_at"] or None))
-            for name, row in txn.table("slots")
+            for name in names
+            if (row := txn.table_row("slots", name))
         }
 
     @atomic("record_cron_run")
@@ -153,6 +161,11 @@ class RuntimeOperations(Operations):
         for name in old:
             self._nodes.pop(name, None)
         return len(old)
+
+
+def _to_cron(name: str, row: dict[str, Any]) -> CronRow:
+    columns = {column: row[column] for column in _CRON_COLUMNS}
+    return CronRow(name=name, **columns, updated_at=to_datetime(row["updated_at"]))
 
 
 def _is_configured(row: dict[str, Any]) -> bool:

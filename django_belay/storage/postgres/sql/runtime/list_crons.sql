@@ -1,4 +1,4 @@
--- list_crons · contract §3, §8.5 · sequential scan of a few rows
+-- list_crons · contract §3, §8.5 · sequential scan of one row for each schedule
 SELECT c.name, c.expression, c.worker, c.input, c.opts, c.paused, x.timezone, x.catch_up, c.updated_at,
        x.name IS NULL
   FROM belay_crons AS c
