@@ -338,7 +338,7 @@ def test_overview_links_to_the_job_of_the_last_run(admin_client: Client, is_manu
         schedules.run_now("digest")
     for slot in (first, skipped):
         job = build_job(storage().list_crons()[0], now)
-        storage().fire_cron(replace(job, cron_name="digest", cron_slot=slot), now=now)
+        storage().fire_crons([replace(job, cron_name="digest", cron_slot=slot)], now=now)
     wait_for_index()
     [handle] = belay.list_jobs()
     [(_, cells)] = admin_client.get(reverse("admin:belay_overview")).context["schedules"]

@@ -250,7 +250,7 @@ def _work_of_all_kinds(recording: Recording) -> None:
     slot = clock.now().replace(second=0, microsecond=0)
     for minute in (0, 1, 1):
         job = NewJob(kind="tick", cron_name="nightly", cron_slot=slot + minute * _MINUTE, queue="cron")
-        store.fire_cron(job, now=clock.now())
+        store.fire_crons([job], now=clock.now())
     _limits(recording)
     store.put_queue("flow", {"limit": 3}, now=clock.now())
     store.pause_queue("flow", now=clock.now())

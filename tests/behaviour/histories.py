@@ -301,11 +301,18 @@ class StorageMachine(RuleBasedStateMachine):
     def begin(self, drawn: list[dict[str, Any]]) -> None:
         self.insert(drawn)
 
-    @rule(drawn=new_jobs(), name=st.sampled_from(SCHEDULES), slot=st.integers(-2, 3))
-    def fire_cron(self, drawn: dict[str, Any], name: str, slot: int) -> None:
+    @rule(
+        due=st.dictionaries(st.sampled_from(SCHEDULES), st.tuples(new_jobs(), st.integers(-2, 3)), min_size=1)
+    )
+    def fire_crons(self, due: dict[str, tuple[dict[str, Any], int]]) -> None:
         now = self.tick()
-        build = self.job_builder({**drawn, "cron_name": name, "cron_slot": slot}, now)
-        self.comparison.apply(f"fire {name} {slot} {drawn}", lambda b: b.store.fire_cron(build(b), now=now))
+        builders = [
+            self.job_builder({**drawn, "cron_name": name, "cron_slot": slot}, now)
+            for name, (drawn, slot) in due.items()
+        ]
+        self.comparison.apply(
+            f"fire {due}", lambda b: b.store.fire_crons([build(b) for build in builders], now=now)
+        )
         self.comparison.compare("the last slots", lambda b: b.reader().last_cron_slots(SCHEDULES))
 
     def round(self, now: datetime) -> ClaimRound:

@@ -215,7 +215,7 @@ def test_runs_are_neither_lost_nor_repeated_when_the_host_changes(project):
     midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
     for name, days in (("missed-during-upgrade", 1), ("fired-before-upgrade", 0)):
         slot = midnight - timedelta(days=days)
-        storage.fire_cron(replace(build_job(copy(name), now), cron_name=name, cron_slot=slot), now=now)
+        storage.fire_crons([replace(build_job(copy(name), now), cron_name=name, cron_slot=slot)], now=now)
     storage.put_cron(copy("paused-by-release", paused=True), now=now)
     storage.put_cron(copy("resumed-by-release", "0 8 * * *"), now=now)
     schedules.pause("paused")

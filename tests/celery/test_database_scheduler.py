@@ -124,7 +124,7 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     report["hosted"] = warnings()
     stopping = threading.Event()
     stopping.set()
-    with patch.object(type(storage), "fire_cron", side_effect=Unavailable("down")):
+    with patch.object(type(storage), "fire_crons", side_effect=Unavailable("down")):
         stopped = start_scheduler(app, History(app, storage, stopping))
         tick(stopped)
         stopped.close()

@@ -197,7 +197,7 @@ class History:
         while True:
             try:
                 self.save()
-                inserted = self._storage.fire_cron(job, now=conf.clock().now())
+                [inserted] = self._storage.fire_crons([job], now=conf.clock().now())
                 break
             except Unavailable:
                 if self._stopping.wait(RETRY_S):

@@ -5,10 +5,12 @@ Any number of schedulers may run, because the storage backend fires each slot (s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import batched
 from typing import TypeAlias
 
 from django_belay.contract.job import JSON, NewJob
@@ -37,6 +39,8 @@ JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 MAX_CLOCK_SKEW = timedelta(hours=1)
 # The shortest wait between two ticks.
 MIN_DELAY = timedelta(milliseconds=10)
+# The most schedules that one transaction fires.
+GROUP_SIZE = 200
 
 
 TIMINGS_SIGNAL = "timings"
@@ -52,6 +56,16 @@ class FiredSlot:
     name: str
     slot: datetime
     inserted: Inserted
+
+
+@dataclass(slots=True)
+class _Due:
+    """A schedule with its ``last`` slot before this tick, and the ``slots`` that remain to be fired, oldest first."""
+
+    entry: CronRow
+    last: datetime | None
+    slots: list[datetime]
+    job: NewJob | None = None
 
 
 def keep_storable(names: Iterable[object]) -> list[str]:
@@ -157,41 +171,23 @@ class Scheduler:
             self._first_runs_since = track_first_runs(self._storage, now, max_age=max_age)
         self._forget_all_but(entries)
         self._upcoming = []
-        fired: list[FiredSlot] = []
-        blocked: Unavailable | None = None
+        due = []
         for entry in entries.values():
+            last = last_slots.get(entry.name)
             try:
-                fired.extend(self._try_entry(entry, last_slots.get(entry.name), now))
-            except Unavailable as error:
-                # An open transaction may hold this job's unique key. Continue with the other schedules,
-                # unless read_clock() shows that storage is unavailable.
-                self._storage.read_clock()
-                blocked = error
-        if blocked is not None:
-            raise blocked
+                if slots := self._find_slots(entry, last, now):
+                    due.append(_Due(entry, last, slots))
+                else:
+                    self._finish(entry, last, now)
+            except Exception as error:
+                self._log_error(entry.name, error)
+        fired = self._fire_all(due, now)
         self._ticked_at = now
         return fired
 
-    def _try_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[FiredSlot]:
-        try:
-            fired = self._fire_entry(entry, last, now)
-        except Unavailable:
-            raise
-        except BelayError as error:
-            self._log_once(entry.name, f"was skipped: {error}")
-            return []
-        except Exception as error:
-            self._log_once(entry.name, f"was skipped: {type(error).__name__}: {error}", error)
-            return []
-        if not _is_ahead(last, now):
-            self._logged.pop(entry.name, None)
-        return fired
-
-    def _fire_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[FiredSlot]:
+    def _find_slots(self, entry: CronRow, last: datetime | None, now: datetime) -> list[datetime]:
         if entry.paused:
-            # Slots that pass during a pause are not caught up.
-            self._handled_until[entry.name] = now
-            self._seen[entry.name] = entry
+            self._handled_until[entry.name] = now  # Slots that pass during a pause are not caught up.
             return []
         if _is_ahead(last, now):
             self._log_once(
@@ -199,38 +195,89 @@ class Scheduler:
                 f"will not run until after {last}, because it was last fired by a clock set in the future.",
             )
         since = self._handled_until.setdefault(entry.name, self._initial_time(entry, last, now))
+        since = max(since, self._effective_since(entry, now), self._edited_at.get(entry.name, since))
+        newest, _ = get_timetable(entry.expression, entry.timezone).around(now)
+        catch_up = _catch_up(entry)
+        if newest is None or newest <= since:
+            return []
+        # The newest slot is kept even if it has a job. If another SDK fired it, this records it as the schedule's
+        # last slot, which prevents a duplicate after the job is pruned.
+        if newest == last:
+            return [newest]
         schedule = parse_schedule(entry.expression, entry.timezone)
         slots = due_slots(
-            schedule,
-            since=max(since, self._effective_since(entry, now), self._edited_at.get(entry.name, since)),
-            on_time_since=self._on_time_since(now),
-            now=now,
-            catch_up=_catch_up(entry),
+            schedule, since=since, on_time_since=self._on_time_since(now), now=now, catch_up=catch_up
         )
-        fired = []
-        if slots:
-            fired = self._fire_slots(entry, slots, last, now)
-            self._handled_until[entry.name] = slots[-1]
-        self._seen[entry.name] = entry
-        if isinstance(schedule, Interval):
-            self._upcoming.append(next(schedule.after(now)))
+        return [slot for slot in slots if last is None or slot > last or slot == slots[-1]]
+
+    def _fire_all(self, due: Sequence[_Due], now: datetime) -> list[FiredSlot]:
+        """Fire schedules in groups. The halves of a group that fails wait for the other groups."""
+        fired: list[FiredSlot] = []
+        blocked: Unavailable | None = None
+        groups = deque(batched(due, GROUP_SIZE, strict=False))
+        while groups:
+            group = groups.popleft()
+            try:
+                self._fire_group(group, fired, now)
+            except Exception as error:
+                if isinstance(error, Unavailable):
+                    # An open transaction may hold a job's unique key. Continue with the other schedules,
+                    # unless read_clock() shows that storage is unavailable.
+                    self._storage.read_clock()
+                left = tuple(one for one in group if one.slots)
+                if len(left) > 1:
+                    groups += left[: len(left) // 2], left[len(left) // 2 :]
+                elif isinstance(error, Unavailable):
+                    blocked = error
+                elif left:
+                    self._log_error(left[0].entry.name, error)
+        if blocked is not None:
+            raise blocked
         return fired
 
-    def _fire_slots(
-        self, entry: CronRow, slots: list[datetime], last: datetime | None, now: datetime
-    ) -> list[FiredSlot]:
-        [job] = keep_former_keys(without_caller([self._build(entry, now)]), self._storage)
-        fired = []
-        for slot in slots:
-            # Always submit the newest slot. If another SDK fired it, this records it as the schedule's last
-            # slot, which prevents a duplicate after the job is pruned.
-            if last is not None and slot <= last and slot != slots[-1]:
-                continue
-            inserted = self._storage.fire_cron(replace(job, cron_name=entry.name, cron_slot=slot), now=now)
-            if inserted is not None:
-                fired.append(FiredSlot(name=entry.name, slot=slot, inserted=inserted))
-                _log_fired(entry, slot, inserted)
-        return fired
+    def _fire_group(self, group: Sequence[_Due], fired: list[FiredSlot], now: datetime) -> None:
+        """Fire the next slot of each schedule in one transaction, until none is left, and add them to ``fired``."""
+        # Other schedulers may have fired these slots during this tick.
+        records = self._storage.list_cron_records(keep_storable(one.entry.name for one in group))
+        for one in group:
+            recorded, _ = records.get(one.entry.name, (None, None))
+            if recorded is not None:
+                self._pass_slots(one, recorded, now)
+        while jobs := [(one, job) for one in group if one.slots and (job := self._build_next(one, now))]:
+            rows = keep_former_keys(without_caller([job for _, job in jobs]), self._storage)
+            for (one, _), inserted in zip(jobs, self._storage.fire_crons(rows, now=now), strict=True):
+                if inserted is not None:
+                    fired.append(FiredSlot(name=one.entry.name, slot=one.slots[0], inserted=inserted))
+                    _log_fired(one.entry, one.slots[0], inserted)
+                self._pass_slots(one, one.slots[0], now)
+
+    def _build_next(self, due: _Due, now: datetime) -> NewJob | None:
+        """Return the job of a schedule's next slot. If the schedule is invalid, leave it to the next tick."""
+        try:
+            due.job = due.job or self._build(due.entry, now)
+        except Unavailable:
+            raise
+        except Exception as error:
+            self._log_error(due.entry.name, error)
+            due.slots = []
+            return None
+        return replace(due.job, cron_name=due.entry.name, cron_slot=due.slots[0])
+
+    def _pass_slots(self, due: _Due, until: datetime, now: datetime) -> None:
+        if until >= due.slots[-1]:
+            self._handled_until[due.entry.name] = due.slots[-1]
+            self._finish(due.entry, due.last, now)
+        due.slots = [slot for slot in due.slots if slot > until]
+
+    def _finish(self, entry: CronRow, last: datetime | None, now: datetime) -> None:
+        """Note that a schedule has no more slots in this tick."""
+        self._seen[entry.name] = entry
+        if not entry.paused and isinstance(
+            schedule := parse_schedule(entry.expression, entry.timezone), Interval
+        ):
+            self._upcoming.append(next(schedule.after(now)))
+        if not _is_ahead(last, now):
+            self._logged.pop(entry.name, None)
 
     def _initial_time(self, entry: CronRow, last: datetime | None, now: datetime) -> datetime:
         """Return the time from which to fire a schedule that this scheduler has not seen before.
@@ -272,6 +319,12 @@ class Scheduler:
         self._handled_until = {name: at for name, at in self._handled_until.items() if name in entries}
         self._seen = {name: entry for name, entry in self._seen.items() if name in entries}
         self._logged = {name: text for name, text in self._logged.items() if name in entries}
+
+    def _log_error(self, name: str, error: Exception) -> None:
+        if isinstance(error, BelayError):
+            self._log_once(name, f"was skipped: {error}")
+        else:
+            self._log_once(name, f"was skipped: {type(error).__name__}: {error}", error)
 
     def _log_once(self, name: str, text: str, error: Exception | None = None) -> None:
         if self._logged.get(name) == text:

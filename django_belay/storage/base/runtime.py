@@ -120,10 +120,11 @@ class RuntimeStorage(Protocol):
     def record_cron_run(self, name: str, *, now: datetime) -> None:
         """Record that a schedule's job was enqueued by hand. This does not affect its slots."""
 
-    def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired.
+    def fire_crons(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted | None]:
+        """Insert the jobs of different schedules and record their slots, all or none.
 
-        The slot also becomes the schedule's last run, unless another job holds the unique key.
+        A job's result is ``None`` if its slot was already fired. If another job holds the unique key, the slot still
+        counts as fired and that job is returned. Otherwise the slot also becomes the schedule's last run.
         """
 
     @write(repeatable=True)

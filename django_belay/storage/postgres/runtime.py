@@ -7,7 +7,7 @@ from datetime import datetime
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, NodeRow, QueueRow
-from django_belay.storage.postgres.grouping import create_wait_budget
+from django_belay.storage.postgres.grouping import MIXED_WAIT_SHARE, create_wait_budget
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.locks import timeout_params
@@ -104,30 +104,41 @@ class RuntimeMixin(LineMixin):
         return {name: (slot, run) for name, slot, run in rows}
 
     def record_cron_run(self, name: str, *, now: datetime) -> None:
-        self.session.run("record_cron_run", {"name": name, "at": now})
+        self.session.run("record_cron_runs", {"runs": json_text([{"name": name, "at": now}])})
 
-    def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        # If another job holds the unique key, the slot counts as fired and that job is returned. If an open
-        # transaction holds the key or the slot for too long, Contended is raised.
-        pokes = get_queues_to_poke([job], poke=self.poke, now=now)
+    def fire_crons(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted | None]:
+        # If an open transaction holds a key or a slot for too long, Contended is raised.
+        pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
         wait_ms = create_wait_budget(self.session)()
+        if wait_ms and len(jobs) > 1:
+            wait_ms = int(wait_ms * MIXED_WAIT_SHARE)
 
-        def operation(transaction: Transaction) -> Inserted | None:
-            slot = {"name": job.cron_name, "slot": job.cron_slot, **timeout_params(wait_ms)}
-            if not transaction.run("record_cron_slot", slot):
-                return None
-            [inserted] = insert_rows(transaction.run, [job], pokes=pokes, now=now)
-            is_foreign = inserted.duplicate and transaction.run(
-                "is_cron_slot", {**slot, "id": inserted.job_id}
-            )
-            if is_foreign or not inserted.duplicate:
-                transaction.run("record_cron_run", {"name": job.cron_name, "at": job.cron_slot})
-            return None if is_foreign else inserted  # Another SDK may already have fired this slot.
+        def operation(transaction: Transaction) -> list[tuple[NewJob, Inserted]]:
+            params = {"slots": _dump_slots(jobs), **timeout_params(wait_ms)}
+            names = {name for (name,) in transaction.run("record_cron_slots", params)}
+            due = [job for job in jobs if job.cron_name in names]
+            if not due:
+                return []
+            inserted = insert_rows(transaction.run, due, pokes=pokes, now=now)
+            holder_ids = [result.job_id for result in inserted if result.duplicate]
+            holders = set(transaction.run("find_slot_jobs", {"ids": holder_ids}) if holder_ids else ())
+            runs, fired = [], []
+            for job, result in zip(due, inserted, strict=True):
+                # Another SDK may already have fired this slot.
+                is_foreign = result.duplicate and (job.cron_name, job.cron_slot, result.job_id) in holders
+                if is_foreign or not result.duplicate:
+                    runs.append(job)
+                if not is_foreign:
+                    fired.append((job, result))
+            transaction.send("record_cron_runs", {"runs": _dump_slots(runs)})
+            return fired
 
-        fired = atomically(self.session, operation, retry_lock_timeout=False)
-        if fired:
-            self._advance(list_awaited_keys([job], [fired]), now)
-        return fired and self.merge_calls([job], [fired], now=now)[0]
+        pairs = atomically(self.session, operation, retry_lock_timeout=False)
+        fired, inserted = [job for job, _ in pairs], [result for _, result in pairs]
+        self._advance(list_awaited_keys(fired, inserted), now)
+        merged = self.merge_calls(fired, inserted, now=now)
+        results = {job.cron_name: result for job, result in zip(fired, merged, strict=True)}
+        return [results.get(job.cron_name) for job in jobs]
 
     def heartbeat(self, node: NodeRow) -> None:
         self.session.run("heartbeat", {**to_params(node), "facts": json_text(node.facts)})
@@ -141,3 +152,7 @@ class RuntimeMixin(LineMixin):
 
 def _to_crons(rows: Rows) -> list[CronRow]:
     return [from_row(ForeignCronRow if foreign else CronRow, row) for *row, foreign in rows]
+
+
+def _dump_slots(jobs: Sequence[NewJob]) -> str:
+    return json_text([{"name": job.cron_name, "at": job.cron_slot} for job in jobs])

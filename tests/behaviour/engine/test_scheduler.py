@@ -122,7 +122,9 @@ def test_schedule_added_between_ticks_fires_its_first_slot(store: Storage, clock
 def test_changed_expression_fires_no_past_slot(store: Storage, clock: SimClock) -> None:
     store.put_cron(entry(expression="@yearly", catch_up="all"), now=clock.now())
     scheduler = make_scheduler(store, clock)
-    store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON - timedelta(hours=2)), now=clock.now())
+    store.fire_crons(
+        [NewJob(kind="k", cron_name="tick", cron_slot=NOON - timedelta(hours=2))], now=clock.now()
+    )
     store.put_cron(entry(catch_up="all"), now=clock.now())
     assert scheduler.fire_due() == []
     clock.advance(60)
@@ -194,15 +196,14 @@ def test_daily_schedule_fires_once_across_dst_changes(store: Storage, clock: Sim
             assert scheduler.fire_due() == []
 
 
-def test_each_scheduler_tries_a_slot_once(store: Storage, clock: SimClock) -> None:
+def test_only_the_first_scheduler_tries_a_slot(store: Storage, clock: SimClock) -> None:
     spies = [Spy(store), Spy(store)]
     schedulers = [make_scheduler(spy, clock, entry()) for spy in spies]  # type: ignore[arg-type]
     for _ in range(9):  # from 12:00:20 to 12:03:00
         for scheduler in schedulers:
             scheduler.fire_due()
         clock.advance(20)
-    # A scheduler does not retry a slot that the other scheduler fired first.
-    assert [spy.fire_calls for spy in spies] == [3, 3]
+    assert [spy.fire_calls for spy in spies] == [3, 0]
 
 
 @pytest.mark.parametrize(
@@ -362,7 +363,7 @@ def test_recorded_timings_outlast_signal_pruning(store: Storage, clock: SimClock
 def test_without_recorded_timings_the_last_slot_reveals_an_edit(
     store: Storage, clock: SimClock, expression: str, expected: list[str]
 ) -> None:
-    store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON.replace(hour=8)), now=NOON)
+    store.fire_crons([NewJob(kind="k", cron_name="tick", cron_slot=NOON.replace(hour=8))], now=NOON)
     assert deploy(store, clock, 24 + 15, entry(expression=expression)) == expected
 
 
@@ -391,7 +392,9 @@ def test_schedule_added_after_clock_is_set_back_fires_on_time(store: Storage, cl
 def test_last_slot_in_future_is_logged_once(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON + timedelta(days=9)), now=clock.now())
+    store.fire_crons(
+        [NewJob(kind="k", cron_name="tick", cron_slot=NOON + timedelta(days=9))], now=clock.now()
+    )
     scheduler = make_scheduler(store, clock, entry(), entry("other"))
     scheduler.fire_due()
     assert run(scheduler, clock, duration=2 * MINUTE) == ["12:01", "12:02"]  # Only "other" fires.
@@ -406,7 +409,7 @@ def test_no_slot_is_fired_after_a_newer_one(
 ) -> None:
     def fire(minute: int) -> bool:
         job = NewJob(kind="k", cron_name="tick", cron_slot=NOON + MINUTE * minute)
-        return store.fire_cron(job, now=clock.now()) is not None
+        return store.fire_crons([job], now=clock.now())[0] is not None
 
     assert [fire(5), fire(4), fire(5)] == [True, False, False]
     connection.execute("DELETE FROM belay_jobs")
@@ -618,7 +621,7 @@ def test_corrected_row_fires_and_next_error_is_logged(
 
 
 class Spy:
-    """Wraps a backend to count ``fire_cron()`` calls and simulate an outage for one schedule."""
+    """Wraps a backend to count ``fire_crons()`` calls and simulate an outage for one schedule."""
 
     def __init__(self, store: Storage, *, unavailable_for: str | None = None) -> None:
         self.store = store
@@ -628,11 +631,54 @@ class Spy:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
 
-    def fire_cron(self, job: NewJob, *, now: datetime) -> Any:
+    def fire_crons(self, jobs: list[NewJob], *, now: datetime) -> Any:
         self.fire_calls += 1
-        if job.cron_name == self.unavailable_for:
+        if any(job.cron_name == self.unavailable_for for job in jobs):
             raise Unavailable("gone")
-        return self.store.fire_cron(job, now=now)
+        return self.store.fire_crons(jobs, now=now)
+
+
+def test_due_schedules_are_fired_in_groups(
+    store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_belay.engine.supervisor.scheduler.GROUP_SIZE", 3, raising=False)
+    spy = Spy(store)
+    scheduler = make_scheduler(spy, clock, *(entry(name, catch_up="all") for name in "abcde"))  # type: ignore[arg-type]
+    scheduler.fire_due()
+    clock.advance(120)
+    assert (len(scheduler.fire_due()), spy.fire_calls) == (10, 4)
+    assert [stored_slots(store, name) for name in "abcde"] == [["12:01", "12:02"]] * 5
+
+
+@pytest.mark.parametrize("is_during_tick", [False, True])
+def test_slot_that_another_scheduler_has_fired_is_neither_built_nor_written(
+    store: Storage, clock: SimClock, is_during_tick: bool
+) -> None:
+    spy, settings, built = Spy(store), {name: entry(name) for name in "ab"}, []
+    first = make_scheduler(store, clock, *settings.values())
+    second = Scheduler(
+        storage=spy,
+        clock=clock,
+        build=lambda row, now: built.append(row) or build(row, now),
+        settings=settings,
+    )  # type: ignore[arg-type, func-returns-value]
+    assert first.fire_due() == second.fire_due() == []
+    clock.advance(60)
+    assert len(first.fire_due()) == 2
+    if is_during_tick:
+        spy.last_cron_slots = lambda names: {}  # type: ignore[attr-defined]
+    assert (second.fire_due(), built, spy.fire_calls) == ([], [], 0)
+
+
+def test_job_that_the_storage_rejects_does_not_hold_up_its_group(
+    store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    entries = (entry(name, kind="k\0" if name == "c" else "k") for name in "abcde")
+    scheduler = make_scheduler(store, clock, *entries)
+    scheduler.fire_due()
+    run(scheduler, clock, duration=2 * MINUTE)
+    assert [stored_slots(store, name) for name in "abde"] == [["12:01", "12:02"]] * 4
+    assert [message.startswith("Schedule 'c' was skipped") for message in caplog.messages] == [True]
 
 
 def test_slots_stay_due_after_outage_during_tick(store: Storage, clock: SimClock) -> None:

@@ -42,12 +42,16 @@ class FakeStorage:
     def last_cron_slots(self, names: list[str]) -> dict[str, datetime]:
         return {"tick": max(self.fired)} if self.fired else {}
 
-    def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
+    def list_cron_records(self, names: list[str]) -> dict[str, tuple[datetime, datetime]]:
+        return {name: (slot, slot) for name, slot in self.last_cron_slots(names).items()}
+
+    def fire_crons(self, jobs: list[NewJob], *, now: datetime) -> list[Inserted | None]:
+        [job] = jobs
         assert job.cron_slot is not None
         if self.fired and job.cron_slot <= max(self.fired):
-            return None
+            return [None]
         self.fired.append(job.cron_slot)
-        return Inserted(job_id=len(self.fired), state="ready")
+        return [Inserted(job_id=len(self.fired), state="ready")]
 
 
 def start(storage: FakeStorage, clock: SimClock, catch_up: Any) -> Scheduler:

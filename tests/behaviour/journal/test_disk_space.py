@@ -57,7 +57,7 @@ def test_new_work_leaves_the_reserve_alone(
         lambda: add(store, clock),
         lambda: claim(store, clock),
         lambda: store.reserve_ids(1, now=now),
-        lambda: store.fire_cron(NewJob(kind="k", cron_name="c", cron_slot=now), now=now),
+        lambda: store.fire_crons([NewJob(kind="k", cron_name="c", cron_slot=now)], now=now),
     ):
         with pytest.raises(JournalFull, match=r"Not enough disk space .* keep 67,108,864 bytes free"):
             write()

@@ -151,7 +151,7 @@ def test_reads_return_only_the_named_schedules(store: Storage, clock: SimClock) 
         store.put_cron(
             CronRow(name=name, expression="@daily", kind="k", input={}, opts={}, timezone="UTC"), now=now
         )
-        store.fire_cron(slot(clock, cron_name=name), now=now)
+        store.fire_crons([slot(clock, cron_name=name)], now=now)
     assert store.find_crons(names) == [store.list_crons()[1]]
     assert store.last_cron_slots(names) == {"b": now}
     assert store.list_cron_records(names) == {"b": (now, now)}
@@ -169,48 +169,76 @@ def test_last_slot_of_other_sdk_outlasts_its_job_finishing(store: Storage, clock
 
 
 def test_slot_fires_once(store: Storage, clock: SimClock) -> None:
-    fired = store.fire_cron(slot(clock), now=clock.now())
+    fired = store.fire_crons([slot(clock)], now=clock.now())[0]
     assert fired is not None
-    assert store.fire_cron(slot(clock), now=clock.now()) is None
+    assert store.fire_crons([slot(clock)], now=clock.now())[0] is None
     assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
     assert store.get_job(fired.job_id).cron_slot == clock.now()
+
+
+def test_each_slot_of_a_group_has_its_own_result(store: Storage, clock: SimClock) -> None:
+    now, key = clock.now(), {"unique_key": "u", "unique_mode": "incomplete"}
+    store.fire_crons([slot(clock, cron_name="fired")], now=now)
+    store.insert_jobs([slot(clock, cron_name="foreign")], now=now)
+    columns = {"holder": key, "fired": {}, "duplicate": key, "foreign": {}, "plain": {}}
+    jobs = [slot(clock, cron_name=name, **rest) for name, rest in columns.items()]
+    holder, fired, duplicate, foreign, plain = store.fire_crons(jobs, now=now)
+    assert holder is not None
+    assert plain is not None
+    assert (fired, duplicate, foreign) == (None, replace(holder, duplicate=True), None)
+    assert [store.get_job(one.job_id).cron_name for one in (holder, plain)] == ["holder", "plain"]
+    assert store.list_cron_records(list(columns)) == {
+        **dict.fromkeys(columns, (now, now)),
+        "duplicate": (now, None),
+    }
+
+
+def test_concurrent_groups_fire_each_slot_once(
+    make_postgres_store: Callable[..., PostgresStore], clock: SimClock
+) -> None:
+    store, jobs = make_postgres_store(), [slot(clock, cron_name=str(n)) for n in range(20)]
+    groups = map_concurrently(
+        lambda group: store.fire_crons(group, now=clock.now()), [jobs, jobs[::-1], jobs[5:]]
+    )
+    assert sum(inserted is not None for group in groups for inserted in group) == 20
+    assert len(store.list_jobs(JobFilter(), limit=100)) == 20
 
 
 def test_concurrent_workers_fire_slot_once(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    fired = map_concurrently(lambda job: store.fire_cron(job, now=clock.now()), [slot(clock)] * 8)
+    fired = map_concurrently(lambda job: store.fire_crons([job], now=clock.now())[0], [slot(clock)] * 8)
     assert sum(inserted is not None for inserted in fired) == 1
     assert len(store.list_jobs(JobFilter(), limit=10)) == 1
 
 
 def test_earlier_slot_does_not_fire_after_clock_moves_back(store: Storage, clock: SimClock) -> None:
-    store.fire_cron(slot(clock), now=clock.now())
+    store.fire_crons([slot(clock)], now=clock.now())
     clock.advance(-60)
-    assert store.fire_cron(slot(clock), now=clock.now()) is None
+    assert store.fire_crons([slot(clock)], now=clock.now())[0] is None
 
 
 def test_slot_does_not_fire_again_after_job_is_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    store.fire_cron(slot(clock), now=clock.now())
+    store.fire_crons([slot(clock)], now=clock.now())
     connection.execute("DELETE FROM belay_jobs")
-    assert store.fire_cron(slot(clock), now=clock.now()) is None
+    assert store.fire_crons([slot(clock)], now=clock.now())[0] is None
     assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
 
 
 def test_slot_fired_by_other_sdk_does_not_fire_again(store: Storage, clock: SimClock) -> None:
     store.insert_jobs([slot(clock), slot(clock, cron_name="other")], now=clock.now())
     assert store.last_cron_slots(["c", "other"]) == {"c": clock.now(), "other": clock.now()}
-    assert store.fire_cron(slot(clock), now=clock.now()) is None
+    assert store.fire_crons([slot(clock)], now=clock.now())[0] is None
     assert len(store.list_jobs(JobFilter(), limit=10)) == 2
 
 
 def test_slot_with_held_unique_key_returns_existing_job(store: Storage, clock: SimClock) -> None:
     key = {"unique_key": "u", "unique_mode": "incomplete"}
     [held] = store.insert_jobs([NewJob(kind="k", **key)], now=clock.now())  # type: ignore[arg-type]
-    fired = store.fire_cron(slot(clock, **key), now=clock.now())
+    fired = store.fire_crons([slot(clock, **key)], now=clock.now())[0]
     assert fired == Inserted(job_id=held.job_id, state="ready", duplicate=True)
     assert store.last_cron_slots(["c", "other"]) == {"c": clock.now()}
 
@@ -220,7 +248,7 @@ def test_slot_is_not_recorded_if_insert_fails(
 ) -> None:
     store = make_postgres_store()
     with pytest.raises(StorageError, match="null"):
-        store.fire_cron(replace(slot(clock), kind=None), now=clock.now())  # type: ignore[arg-type]
+        store.fire_crons([replace(slot(clock), kind=None)], now=clock.now())  # type: ignore[arg-type]
     assert store.last_cron_slots(["c", "other"]) == {}
 
 

@@ -107,7 +107,7 @@ def test_table_has_every_option():
 #: A function that calls one of these builds or inserts a job.
 CREATORS = {
     "ChildRowBuilder", "JobBuilder", "NewJob", "RowBuilder", "build_foreign_job", "build_job", "enqueue_job",
-    "fire_cron", "insert_fork", "insert_jobs", "insert_many", "insert_rows", "make_row_builder", "_builder",
+    "fire_crons", "insert_fork", "insert_jobs", "insert_many", "insert_rows", "make_row_builder", "_builder",
     "client.fork", "schedules.run_now",
 }  # fmt: skip
 #: The paths that the table need not reach.

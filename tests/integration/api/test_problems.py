@@ -293,7 +293,7 @@ def test_edited_schedule_has_not_missed_earlier_runs(belay_clock, settings):
 def test_schedule_fired_by_a_clock_set_ahead():
     schedules.put("report", "@daily", jobs.echo, {"value": 1}, timezone="UTC")
     slot = datetime.now(UTC).replace(microsecond=0) + timedelta(days=30)
-    storage().fire_cron(NewJob(kind="k", cron_name="report", cron_slot=slot), now=datetime.now(UTC))
+    storage().fire_crons([NewJob(kind="k", cron_name="report", cron_slot=slot)], now=datetime.now(UTC))
     send_heartbeat()
     assert found() == {"schedule:report": "error"}
 

@@ -132,23 +132,11 @@ class RuntimeOperations(Operations):
         txn.put("slots", name, {**(txn.table_row("slots", name) or _NO_SLOTS), "fired_at": floor_ms(now)})
 
     @atomic("fire_cron")
-    def fire_cron(self, txn: Transaction, job: NewJob, *, now: datetime) -> Inserted | None:
-        """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5).
-
-        If another job holds the unique key, the slot still counts as fired and that job is returned.
-        """
-        assert job.cron_name is not None
-        assert job.cron_slot is not None
-        slot = floor_ms(job.cron_slot)
-        before = txn.table_row("slots", job.cron_name) or _NO_SLOTS
-        if before["slot"] >= slot:
-            return None
-        [inserted] = Inserter(txn).insert([job])
-        is_repeat = inserted.duplicate and txn.indexes.find_slot(job.cron_name, slot) == inserted.job_id
-        last_run = slot if is_repeat or not inserted.duplicate else before["fired_at"]
-        txn.put("slots", job.cron_name, {"slot": slot, "fired_at": last_run})
+    def fire_crons(self, txn: Transaction, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted | None]:
+        inserter = Inserter(txn)
+        results = [_fire(txn, inserter, job) for job in jobs]
         self.capacity.check_inserts(txn)
-        return None if is_repeat else inserted
+        return results
 
     def heartbeat(self, node: NodeRow) -> None:
         self._nodes[node.incarnation] = node
@@ -161,6 +149,21 @@ class RuntimeOperations(Operations):
         for name in old:
             self._nodes.pop(name, None)
         return len(old)
+
+
+def _fire(txn: Transaction, inserter: Inserter, job: NewJob) -> Inserted | None:
+    """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5)."""
+    assert job.cron_name is not None
+    assert job.cron_slot is not None
+    slot = floor_ms(job.cron_slot)
+    before = txn.table_row("slots", job.cron_name) or _NO_SLOTS
+    if before["slot"] >= slot:
+        return None
+    [inserted] = inserter.insert([job])
+    is_repeat = inserted.duplicate and txn.indexes.find_slot(job.cron_name, slot) == inserted.job_id
+    last_run = slot if is_repeat or not inserted.duplicate else before["fired_at"]
+    txn.put("slots", job.cron_name, {"slot": slot, "fired_at": last_run})
+    return None if is_repeat else inserted
 
 
 def _to_cron(name: str, row: dict[str, Any]) -> CronRow:
