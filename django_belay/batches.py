@@ -6,7 +6,7 @@ any SDK can run it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sized
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ from django_belay.contract.workflow_graph import IGNORABLE
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.enqueueing.rows import add_order
-from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
+from django_belay.exceptions import InvalidInput, InvalidWorkflow, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.inputs.containers import copy_value
 from django_belay.jobs import JobFunction
@@ -31,7 +31,7 @@ from django_belay.records.batch import BATCH_ID, COMPLETION_NAMES
 from django_belay.registry import JobOptions, registry
 from django_belay.storage.base import Controlled
 from django_belay.workflows._calls import AnyCall, ForeignCall, as_call, foreign_rows
-from django_belay.workflows._handle import Group, WorkflowHandle, check_text
+from django_belay.workflows._handle import Group, WorkflowHandle, check_member_count, check_text
 
 __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"]
 
@@ -80,14 +80,24 @@ class Batch(Group):
         If ``job`` is a ``call_kind()``, its input provides the defaults for each of the inputs.
 
         Raises:
-            InvalidInput: An input is invalid. The inputs before it remain in the batch.
+            InvalidInput: An input is invalid. The inputs before it remain in the batch. None is added from an
+                iterator that is too long.
+            InvalidWorkflow: The batch would have too many jobs.
         """
+        start = len(self._rows)
+        if isinstance(inputs, Sized):
+            check_member_count(start + len(inputs))
         if isinstance(job, ForeignCall):
             rows = foreign_rows(job, inputs, self._now)
         else:
             rows = JobBuilder(job.definition, job.options, self._now).make_many(inputs)
-        for row in rows:
-            self._append(row, job.options)
+        try:
+            for row in rows:
+                self._append(row, job.options)
+        except InvalidInput as error:
+            if error.path == "inputs":
+                del self._rows[start:]
+            raise
 
     def enqueue(self) -> BatchHandle:
         """Enqueue all the jobs atomically, in the current transaction, and return the batch's handle.

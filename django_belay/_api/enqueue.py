@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -20,7 +20,7 @@ from django_belay._api.boundary import find_running_job, running, writes
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
-from django_belay.contract.refusals import limit_inputs, recurring
+from django_belay.contract.refusals import recurring
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_cancellations
 from django_belay.engine.caller.threads import find_owner
@@ -62,6 +62,15 @@ def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
             InvalidInput(f"must be a dictionary of job arguments, got {type(value).__name__}.", path=path)
         )
     return value
+
+
+def limit_inputs[T](inputs: Iterable[T]) -> Iterable[T]:
+    """Return the inputs of a call that enqueues many jobs. Reading too many from an iterator raises ``InvalidInput``."""
+    if isinstance(inputs, Sized):
+        return inputs
+    from django_belay.inputs.iterators import read_inputs
+
+    return read_inputs(inputs)
 
 
 def build_foreign_job(

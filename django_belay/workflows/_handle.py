@@ -118,14 +118,18 @@ class Group:
         return self._id
 
 
-def _check_keys(rows: Sequence[NewJob], settings: BaseSettings) -> None:
-    """Reject debounced and serial members, and members that share a unique key, before anything is written."""
-    if len(rows) > refusals.MAX_JOBS:
+def check_member_count(count: int) -> None:
+    if count > refusals.MAX_JOBS:
         raise recurring(
             InvalidWorkflow(
-                f"A workflow or batch can have at most {refusals.MAX_JOBS:,} members, got {len(rows):,}."
+                f"A workflow or batch can have at most {refusals.MAX_JOBS:,} members, got {count:,}."
             )
         )
+
+
+def _check_keys(rows: Sequence[NewJob], settings: BaseSettings) -> None:
+    """Reject debounced and serial members, and members that share a unique key, before anything is written."""
+    check_member_count(len(rows))
     check_new_keys(rows, settings)
     names: dict[tuple[str, bool], str | None] = {}
     for row in rows:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import repeat
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync
 
 from django_belay import Batch, Chunk, JobContext, Unique, Workflow, approvals, client, conf, job, schedules
 from django_belay.contract import refusals
@@ -19,6 +21,7 @@ from django_belay.models import Job
 from django_belay.storage.base import Ack
 from django_belay.storage.postgres import acks, insert
 from django_belay.testing import drain, override_belay
+from django_belay.workflows import call_kind
 from tests.integration.manual_worker import claim, storage
 
 pytestmark = [pytest.mark.release, pytest.mark.django_db]
@@ -168,12 +171,42 @@ def test_endless_iterators_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(InvalidInput, match="more than 3"):
             call(repeat({}))
     batch = Batch()
-    batch.add_many(child, [{}] * 4)
+    batch.add_many(child, [{}] * 3)
+    batch.add(child)
     with pytest.raises(InvalidWorkflow, match="at most 3"):
         batch.enqueue()
     child.enqueue_many(repeat({}, 3))
     child.enqueue_many([{}] * 4)
     assert Job.objects.count() == 7
+
+
+def test_endless_iterator_is_refused_before_its_jobs_are_built(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refusals, "MAX_JOBS", 1_500)
+    built: list[None] = []
+    counted = child.using(partition_key=lambda: built.append(None))
+    for call in (
+        counted.enqueue_many,
+        async_to_sync(counted.aenqueue_many),
+        partial(Batch().add_many, counted),
+    ):
+        built.clear()
+        with pytest.raises(InvalidInput, match="more than 1,500"):
+            call(repeat({}))
+        assert len(built) == 1_000
+    assert not Job.objects.exists()
+
+
+def test_batch_is_unchanged_by_too_many_inputs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refusals, "MAX_JOBS", 3)
+    batch = Batch()
+    batch.add(child)
+    for member in (child, call_kind("Other.Job")):
+        with pytest.raises(InvalidInput, match="more than 3"):
+            batch.add_many(member, repeat({}))
+        with pytest.raises(InvalidWorkflow, match="at most 3"):
+            batch.add_many(member, [{}] * 3)
+    batch.enqueue()
+    assert Job.objects.count() == 1
 
 
 @pytest.mark.postgres

@@ -1,0 +1,70 @@
+"""Read the inputs of many jobs from an iterator that may be endless.
+
+Building a job costs far more than reading its input, so the iterator is read ahead to find out if it ends. An
+iterator may change a value after it has yielded it, or the language in which a lazy string is rendered. Reading ahead
+therefore keeps copies, and pauses at an input that can't be copied both exactly and cheaply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+from uuid import UUID
+
+from django_belay.contract import refusals
+from django_belay.exceptions import InvalidInput
+
+#: The first inputs are not read ahead, so that a mistake in all of them is reported at once.
+READ_AHEAD_FROM: Final = 1_000
+
+_IMMUTABLE: Final = frozenset(
+    {str, int, float, bool, type(None), bytes, date, datetime, time, timedelta, Decimal, UUID}
+)
+
+
+class _NotPlain(Exception):
+    pass
+
+
+def read_inputs[T](inputs: Iterable[T]) -> Iterator[T]:
+    """Yield the inputs as they were when the iterator yielded them. Raise ``InvalidInput`` if there are too many."""
+    ahead: list[T] = []
+    try:
+        for index, input in enumerate(inputs):
+            if index == refusals.MAX_JOBS:
+                ahead.clear()
+                problem = f"the iterator has more than {index:,} items; split it with itertools.batched()"
+                raise refusals.recurring(InvalidInput(problem, path="inputs"))
+            if index >= READ_AHEAD_FROM:
+                try:
+                    ahead.append(_copy(input))
+                    continue
+                except _NotPlain, RecursionError:
+                    pass
+            yield from ahead
+            ahead.clear()
+            yield input
+    except Exception:
+        yield from ahead  # A batch keeps the inputs that precede the iterator's own error.
+        raise
+    yield from ahead
+
+
+def _copy(value: Any) -> Any:
+    cls = type(value)
+    if cls is dict and _IMMUTABLE.issuperset(map(type, value)):
+        copy = value.copy()
+        for key, item in value.items():
+            if type(item) not in _IMMUTABLE:
+                copy[key] = _copy(item)
+        return copy
+    if cls in (list, tuple):
+        return cls([item if type(item) in _IMMUTABLE else _copy(item) for item in value])
+    if cls in (set, frozenset) and _IMMUTABLE.issuperset(map(type, value)):
+        return value.copy()
+    if issubclass(cls, Enum):
+        return value
+    raise _NotPlain
