@@ -65,7 +65,7 @@ def test_prepared_statements_work_through_pooler(
 def test_statements_ignore_the_defaults_of_the_database(
     scenario: Scenario, bouncer: Bouncer, monkeypatch: pytest.MonkeyPatch, is_pooled: bool
 ) -> None:
-    settings = "SELECT current_setting('transaction_isolation'), current_setting('array_nulls')"
+    settings = "SELECT current_setting('transaction_isolation'), current_setting('array_nulls'), current_setting('jit')"
     texts = {"probe": (f"{settings}, $1::bytea[]", ("values",)), "fail": ("SELECT 1 / 0", ())}
     monkeypatch.setattr(pipeline, "numbered_statement", texts.get)
     monkeypatch.setattr(pipeline, "is_unprepared", lambda name: False)
@@ -74,20 +74,21 @@ def test_statements_ignore_the_defaults_of_the_database(
         for setting in (
             "default_transaction_isolation = serializable",
             "array_nulls = off",
+            "jit = on",
             "standard_conforming_strings = off",
             "bytea_output = escape",
         ):
             connection.execute(f'ALTER DATABASE "{connection.info.dbname}" SET {setting}'.encode())
     dsn = bouncer.dsn(scenario.dsn) if is_pooled else scenario.dsn
     params = {"values": [b"12\\\0", None]}
-    expected = [("read committed", "on", params["values"])]
-    with closing(pool.PoolSession({"conninfo": dsn}, pool.PoolOptions(size=1))) as session:
+    expected = [("read committed", "on", "off", params["values"])]
+    with closing(pool.PoolSession({"conninfo": dsn}, pool.PoolOptions(size=1, prepare=False))) as session:
         with pytest.raises(StorageError, match="division by zero"):
             session.run("fail")
         assert session.run("probe", params) == expected
         assert session.run_together(["probe"], params) == [expected]
         with psycopg.connect(dsn) as other:
-            assert other.execute(settings.encode()).fetchall() == [("serializable", "off")]
+            assert other.execute(settings.encode()).fetchall() == [("serializable", "off", "on")]
 
 
 def test_pooler_replaces_a_read_only_server_connection(scenario: Scenario, bouncer: Bouncer) -> None:

@@ -19,7 +19,7 @@ from django_belay.storage.postgres.session import Params, Reply, Rows
 from django_belay.storage.postgres.statements import is_generic, is_unprepared, numbered_statement
 
 _BEGIN = b"BEGIN ISOLATION LEVEL READ COMMITTED"
-_SET_REQUIRED_SETTINGS = b"SET LOCAL array_nulls = on"
+_SET_REQUIRED_SETTINGS = b"SELECT set_config('array_nulls', 'on', true), set_config('jit', 'off', true)"
 _PLAN_AS_NEEDED = b"SELECT set_config('plan_cache_mode', 'auto', true)"
 _PLAN_GENERIC = b"SELECT set_config('plan_cache_mode', 'force_generic_plan', true)"
 # Reading a member from an enum's class is slow.

@@ -45,12 +45,11 @@ POOLER_IDLE_S = 0.25
 #: therefore cannot hold up the renewal of leases. The spare is closed as soon as both connections are free.
 STALL_S = 0.5
 
-# The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
-# transactions.
-_SET_REQUIRED_SETTINGS = "SET default_transaction_isolation = 'read committed'; SET array_nulls = on"
-_HAS_REQUIRED_SETTINGS = """
-    SELECT current_setting('default_transaction_isolation') = 'read committed' AND current_setting('array_nulls')::bool
-"""
+# The statements rely on these settings. At SERIALIZABLE, they would also abort the application's transactions.
+# Behind a pooler, PipelinedTransaction applies them to each transaction instead.
+_SET_REQUIRED_SETTINGS = (
+    "SET default_transaction_isolation = 'read committed'; SET array_nulls = on; SET jit = off"
+)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -251,11 +250,10 @@ class PoolSession:
         else:  # A session's settings would pass to the pooler's other clients.
             self._allows_spare = False
             self._pool.max_lifetime = math.inf  # A replacement would queue behind the connections of jobs.
-            [(connection.has_required_settings,)] = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall()
+            connection.has_required_settings = False
         if prepare and is_direct:
-            # A plan that is prepared while a table is small would keep scanning it as it grows. The high
-            # estimate for an unavoidable scan must not start the JIT compiler.
-            connection.execute("SET enable_seqscan = off; SET jit = off")
+            # A plan that is prepared while a table is small would keep scanning it as it grows.
+            connection.execute("SET enable_seqscan = off")
             # Otherwise the server plans each execution again at first, and for a long time after a table grows.
             if connection.can_pipeline:
                 connection.execute("SET plan_cache_mode = force_generic_plan")
