@@ -245,6 +245,10 @@ def has_execute_wrappers(connection: Any) -> bool:
     return bool(connection.execute_wrappers)
 
 
+def list_execute_wrappers(connection: Any) -> list[Callable[..., Any]]:
+    return list(connection.execute_wrappers)
+
+
 def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
     """Install an execute wrapper permanently, unless it is installed."""
     if wrapper not in connection.execute_wrappers:

@@ -82,7 +82,7 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         @wraps(view)
         def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
             try:
-                with db.without_waiting_for_owner():
+                with db.without_waiting_for_owner(), db.without_jit():
                     return view(request, *args, **kwargs)
             except Unavailable as error:
                 if conf.get().journal is None:

@@ -15,6 +15,8 @@ from importlib import import_module
 from threading import Event
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
+from django.db import connections
+
 from django_belay import conf
 from django_belay._compat.django import is_test_run
 from django_belay.db.transactions import CallersTransaction as CallersTransaction
@@ -130,6 +132,15 @@ def without_waiting_for_owner() -> Iterator[None]:
         yield
     finally:
         waits_for_owner.reset(token)
+
+
+def without_jit() -> AbstractContextManager[None]:
+    """Keep PostgreSQL from compiling this thread's queries of our tables in a block. All admin views use this."""
+    if conf.get().backend != conf.POSTGRES:
+        return nullcontext()
+    from django_belay.db import jit
+
+    return jit.without_jit(connections[conf.get().postgres.database])
 
 
 def require_owner() -> None:

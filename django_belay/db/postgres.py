@@ -33,6 +33,7 @@ from django_belay._compat.prepared_statements import notice_discards
 from django_belay.contract.job import NewJob
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
+from django_belay.db.jit import without_jit
 from django_belay.db.testcase_commits import WithheldResult
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
@@ -58,7 +59,7 @@ from django_belay.storage.postgres.session import (
     run_with_retries,
     translate_errors,
 )
-from django_belay.storage.postgres.statements import is_unprepared, statement
+from django_belay.storage.postgres.statements import has_low_estimate, is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.utils.masking import mask_secrets
 
@@ -125,9 +126,9 @@ class DjangoSession(CallersTransaction, Transaction):
                 ):
                     # Wrappers such as django-pgtrigger's expect positional parameters, like the ORM's.
                     text, names = _positional(name)
-                    cursor.execute(text, [params[key] for key in names])
+                    _execute(cursor, name, [params[key] for key in names], text)
                 else:
-                    cursor.execute(statement(name), params)
+                    _execute(cursor, name, params)
                 return _fetch(cursor)
         except psycopg.Error, DjangoDatabaseError:
             with _storage_errors():
@@ -173,6 +174,8 @@ class DjangoSession(CallersTransaction, Transaction):
                 begin, *cursors = [_binding_cursor(connection) for _ in ("BEGIN", *names)]
                 with raw.pipeline():
                     begin.execute(_BEGIN)
+                    if not all(map(has_low_estimate, names)):
+                        raw.execute("SET LOCAL jit = off", prepare=False)
                     _discard_old_plans(connection, begin)
                     for cursor, name in zip(cursors, names, strict=True):
                         cursor.execute(statement(name), params)
@@ -269,7 +272,7 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
     threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(name)
     try:
         _discard_old_plans(connection, cursor)
-        cursor.execute(statement(name), params)
+        _execute(cursor, name, params)
     finally:
         raw.prepare_threshold = threshold
     rows = _fetch(cursor.cursor)
@@ -277,6 +280,16 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
     if len(rows) == 1:  # A cursor keeps its last result in memory, so reuse it only after a small one.
         connection.__dict__["_belay_cursor"] = cursor
     return rows
+
+
+def _execute(cursor: Any, name: str, params: Any, text: str = "") -> None:
+    """Run a statement, or another ``text`` of it, on a Django cursor."""
+    text = text or statement(name)
+    if has_low_estimate(name):
+        cursor.execute(text, params)
+    else:
+        with without_jit(cursor.db):
+            cursor.execute(text, params)
 
 
 def _count_inserts(connection: BaseDatabaseWrapper, name: str, rows: Rows) -> None:
@@ -363,7 +376,7 @@ class _UncommittedCalls:
 def _note_commit(connection: BaseDatabaseWrapper, callbacks: Sequence[object]) -> None:
     if job_ids := [pk for one in callbacks if isinstance(one, _UncommittedCalls) for pk in one.job_ids]:
         with connection.cursor() as cursor:
-            cursor.execute(statement("note_commit"), {"ids": job_ids, "now": conf.clock().now()})
+            _execute(cursor, "note_commit", {"ids": job_ids, "now": conf.clock().now()})
 
 
 class PostgresClient:

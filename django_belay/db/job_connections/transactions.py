@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -15,6 +15,7 @@ from psycopg.pq import TransactionStatus
 
 from django_belay import conf
 from django_belay._compat.django import keep_execute_wrapper, last_savepoint_number
+from django_belay.db.jit import turn_jit_off
 from django_belay.db.job_connections.admission import Admission
 from django_belay.db.postgres import get_storage_session
 from django_belay.engine.outage import retry_during_outage
@@ -23,7 +24,7 @@ from django_belay.exceptions import StorageError
 from django_belay.storage.base.job_transaction import find_job_transaction, job_transaction
 from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import Params, Rows, Transaction, atomically
-from django_belay.storage.postgres.statements import statement
+from django_belay.storage.postgres.statements import has_low_estimate, statement
 
 _WRITE = re.compile(r"\b(INSERT|UPDATE|DELETE)\b")
 # Django numbers a connection's savepoints in order.
@@ -102,7 +103,8 @@ class JobTransactions(Transaction):
                 raise psycopg.OperationalError  # Inside a COPY block, psycopg would wait for its own lock.
             cursor = psycopg.Cursor(raw)
             register_adapters(cursor)
-            cursor.execute(statement(name), params, prepare=False)
+            with nullcontext() if has_low_estimate(name) else turn_jit_off(raw):
+                cursor.execute(statement(name), params, prepare=False)
         except psycopg.Error as error:
             raise StorageError(
                 "The connection pooler has no second server connection, and the job's own transaction cannot "

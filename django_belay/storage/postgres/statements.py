@@ -20,6 +20,9 @@ independent of the statistics:
   after a large fan-out, and would scan the table for each ``x``.
 - ``j.ctid = c.tid`` goes straight to a row that the statement has already found. With a join on ``id``, the planner
   could scan the whole primary key. An update by ``ctid`` also skips a row that changed after the statement began.
+
+These idioms can inflate the estimated cost, and above ``jit_above_cost`` the server spends up to seconds compiling the
+statement. Every statement therefore runs with ``jit`` off, unless ``has_low_estimate()`` lets a Django connection omit that.
 """
 
 from __future__ import annotations
@@ -41,6 +44,15 @@ _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
 # ``{errors}`` expands to the fragment in ``_errors.sql``, and so on.
 _INCLUDE = re.compile(r"(?<!')\{([a-z_]+)\}")
 _PARAMETER = re.compile(r"%\((\w+)\)s")
+
+#: The frequent statements on a Django connection whose estimated cost stays far below ``jit_above_cost``, however
+#: large the tables and the parameters are. ``tests/behaviour/postgres/test_estimates.py`` checks this.
+LOW_ESTIMATES = frozenset({
+    "insert_uniform", "insert_unique", "insert_jobs", "probe_keys", "probe_kept_keys", "reserve_job_id",
+    "release_first_jobs", "merge_calls", "find_waiting_jobs", "lock_advisory", "send_notifications",
+    "put_steps", "put_step_blindly", "lock_for_free_step", "lock_for_paid_step", "find_step",
+    "get_job", "get_run_status", "find_schema", "read_meta", "count_changes", "find_pool_users",
+})  # fmt: skip
 
 
 @cache
@@ -81,6 +93,12 @@ def is_unprepared(name: str) -> bool:
 def is_generic(name: str) -> bool:
     """Return whether the statement hides parameters from the planner, and so is written for a generic plan."""
     return "(SELECT %(" in statement(name) and not is_unprepared(name)
+
+
+@cache
+def has_low_estimate(name: str) -> bool:
+    """Return whether the server would not compile the statement at its default thresholds."""
+    return name in LOW_ESTIMATES or "belay_" not in statement(name)
 
 
 def _read(name: str) -> str:

@@ -18,13 +18,11 @@ from tests.behaviour.postgres import claim_plan_helpers
 from tests.behaviour.postgres.claim_plan_helpers import (
     MAX_ROWS,
     NOW,
-    _parse_plan,
     assert_reads_few_rows,
     claim_params,
     explain,
     explain_generic,
     limited_params,
-    list_planned_statements,
 )
 
 connection = claim_plan_helpers.connection
@@ -435,25 +433,6 @@ def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connecti
             assert_reads_few_rows(
                 get_plan(connection, name, {**page, "after": after}), name, get_plan.__name__
             )
-
-
-def test_statements_do_not_trigger_jit_on_unanalyzed_database(connection: psycopg.Connection[Any]) -> None:
-    """PostgreSQL compiles plans that cost more than ``jit_above_cost``, which can take seconds."""
-    [(limit,)] = connection.execute("SELECT boot_val::float FROM pg_settings WHERE name = 'jit_above_cost'")
-    costs = {}
-    with connection.transaction(force_rollback=True):
-        connection.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        for name in list_planned_statements():
-            text = statement(name)
-            param_names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", text)))
-            for number, param in enumerate(param_names, 1):
-                text = text.replace(f"%({param})s", f"${number}")
-            connection.execute(f"PREPARE probe AS {text.replace('%%', '%')}".encode())
-            nulls = f"({', '.join(['NULL'] * len(param_names))})" if param_names else ""
-            row = connection.execute(f"EXPLAIN (FORMAT JSON) EXECUTE probe{nulls}".encode()).fetchone()
-            costs[name] = _parse_plan(row)[0]["Total Cost"]
-            connection.execute("DEALLOCATE probe")
-    assert {name: cost for name, cost in costs.items() if cost >= limit / 2} == {}
 
 
 @pytest.mark.parametrize("analyzed_rows", [0, 3, BACKLOG])

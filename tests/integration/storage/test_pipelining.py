@@ -25,14 +25,14 @@ def test_signal_takes_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[bool] = []
     execute = psycopg.Cursor.execute
 
-    def record(*args: Any) -> Any:
+    def record(*args: Any, **kwargs: Any) -> Any:
         sent.append(connection.connection.info.pipeline_status == psycopg.pq.PipelineStatus.ON)
-        return execute(*args)
+        return execute(*args, **kwargs)
 
     with monkeypatch.context() as patched:
         patched.setattr(psycopg.Cursor, "execute", record)
         client.signal("orders", "go", 2)
-    assert sent == [True] * 4  # BEGIN, the lock, the signal, COMMIT
+    assert sent == [True] * 5  # BEGIN, the setting, the lock, the signal, COMMIT
     assert [signal.payload for signal in client.signals("orders")] == [2]
 
 

@@ -1,0 +1,78 @@
+"""Keeps PostgreSQL's JIT compiler away from queries on a Django connection, without changing the caller's settings.
+
+The statements that set ``jit`` bypass Django's cursor, so they don't affect query counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any
+
+import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.pq import TransactionStatus
+
+from django_belay._compat.django import list_execute_wrappers
+from django_belay.storage.postgres.statements import statement
+
+
+def without_jit(connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
+    """Turn the compiler off for each query of a ``belay_*`` table in a block.
+
+    This is the innermost execute wrapper, so a transaction that another wrapper begins comes first.
+    """
+    if _execute in list_execute_wrappers(connection):
+        return nullcontext()
+    return connection.execute_wrapper(_execute)
+
+
+def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    if not isinstance(sql, str) or "belay_" not in sql:
+        return execute(sql, params, many, context)
+    connection = context["connection"]
+    connection.validate_no_broken_transaction()
+    # A pipeline rejects a server-side cursor, and a statement that another wrapper may have prepended.
+    is_plain = len(list_execute_wrappers(connection)) == 1 and not getattr(context["cursor"], "name", None)
+    can_pipeline = is_plain and psycopg.capabilities.has_pipeline()
+    with connection.wrap_database_errors, turn_jit_off(connection.connection, pipelined=can_pipeline):
+        return execute(sql, params, many, context)
+
+
+@contextmanager
+def turn_jit_off(raw: psycopg.Connection[Any], *, pipelined: bool = False) -> Iterator[None]:
+    """Run a block with the compiler off. The setting is local to a transaction, so begin one if necessary.
+
+    If ``pipelined``, this adds no round trip, but results are available only after the block.
+    """
+    begins = raw.autocommit and raw.pgconn.transaction_status == TransactionStatus.IDLE
+    try:
+        with _pipeline(raw) if pipelined else nullcontext():
+            if begins:
+                raw.execute("BEGIN", prepare=False)
+            raw.execute(statement("turn_jit_off"), prepare=False)
+            yield
+            raw.execute("COMMIT" if begins else statement("restore_jit"), prepare=False)
+    except BaseException:
+        with suppress(psycopg.Error):  # In a failed transaction, the caller's rollback restores the setting.
+            if begins:
+                raw.rollback()
+            elif raw.pgconn.transaction_status == TransactionStatus.INTRANS:
+                raw.execute(statement("restore_jit"), prepare=False)
+        raise
+
+
+@contextmanager
+def _pipeline(raw: psycopg.Connection[Any]) -> Iterator[None]:
+    """Open a pipeline that raises its first error. psycopg's would log each aborted statement after it."""
+    errors: list[psycopg.Error] = []
+    try:
+        with raw.pipeline():
+            try:
+                yield
+            except psycopg.Error as error:
+                errors.append(error)
+    except psycopg.Error as error:
+        errors.append(error)
+    if errors:
+        raise errors[0]

@@ -1,0 +1,110 @@
+"""Statements run without PostgreSQL's JIT compiler, and the caller's setting stays as it was."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any
+
+import psycopg
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_belay import db
+from django_belay.db import postgres
+from django_belay.exceptions import StorageError
+from django_belay.models import Job
+from tests.app import jobs
+
+pytestmark = [pytest.mark.postgres, pytest.mark.django_db(transaction=True)]
+
+# The name is that of a real statement, which isn't among LOW_ESTIMATES.
+NAME = "find_predecessor"
+PROBE = "SELECT current_setting('jit'), 1 / %(divisor)s::int, (SELECT 1 FROM belay_jobs WHERE false)"
+
+
+def read_setting() -> str:
+    return str(connection.connection.execute("SHOW jit").fetchone()[0])
+
+
+def prepend(execute: Any, sql: str, *args: Any) -> Any:
+    """Prepend a statement, as django-pgtrigger does."""
+    if "SAVEPOINT" in sql:
+        return execute(sql, *args)
+    result = execute(f"SELECT 1; {sql}", *args)
+    result.nextset()
+    return result
+
+
+@pytest.fixture(autouse=True)
+def jit_on() -> Iterator[None]:
+    connection.ensure_connection()
+    connection.connection.execute("SET jit = on")
+    yield
+    connection.connection.execute("RESET jit")
+
+
+@pytest.fixture(params=["prepared", "unprepared", "wrapped"])
+def session(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[postgres.DjangoSession]:
+    statement = postgres.statement
+    monkeypatch.setattr(postgres, "statement", lambda name: PROBE if name == NAME else statement(name))
+    monkeypatch.setattr(postgres, "_positional", postgres._positional.__wrapped__)
+    with connection.execute_wrapper(prepend) if request.param == "wrapped" else nullcontext():
+        yield postgres.DjangoSession("default", prepare=request.param == "prepared")
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_statement_runs_without_the_compiler(session: postgres.DjangoSession, is_joined: bool) -> None:
+    with transaction.atomic() if is_joined else nullcontext():
+        for _ in range(4):  # It is prepared the third time.
+            assert session.run(NAME, {"divisor": 1})[0][0] == "off"
+            assert read_setting() == "on"
+        assert session.run_together([NAME], {"divisor": 1})[0][0][0] == "off"
+        assert read_setting() == "on"
+    assert read_setting() == "on"
+
+
+def test_callers_local_setting_is_kept(session: postgres.DjangoSession) -> None:
+    with transaction.atomic():
+        connection.connection.execute("SET LOCAL jit = off")
+        session.run(NAME, {"divisor": 1})
+        assert read_setting() == "off"
+    assert read_setting() == "on"
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+@pytest.mark.parametrize("divisor", [0, object()], ids=["server", "driver"])
+def test_failure_leaves_the_connection_as_it_was(
+    session: postgres.DjangoSession, is_joined: bool, divisor: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    block = transaction.atomic if is_joined else nullcontext
+    with block():
+        for _ in range(4):
+            with pytest.raises(StorageError, match=r"division by zero|cannot adapt"), block():
+                session.run(NAME, {"divisor": divisor})
+            assert read_setting() == "on"
+        assert session.run(NAME, {"divisor": 1})[0][0] == "off"
+    assert connection.connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+    assert caplog.records == []
+
+
+def test_setting_is_not_counted_as_a_query(session: postgres.DjangoSession) -> None:
+    with CaptureQueriesContext(connection) as queries:
+        session.run(NAME, {"divisor": 1})
+    assert len(queries) == 1
+
+
+def test_plain_enqueue_changes_no_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(postgres, "without_jit")
+    jobs.echo.enqueue(1)
+
+
+def test_queryset_runs_without_the_compiler() -> None:
+    jobs.echo.enqueue(1)
+    settings = Job.objects.extra(select={"jit": "current_setting('jit')"}).values_list("jit", flat=True)
+    with db.without_jit(), db.without_jit():
+        assert [*settings.all(), *settings.iterator()] == ["off", "off"]
+    assert settings.get() == "on"
