@@ -22,6 +22,7 @@ def get_source(tmp_path_factory, pytestconfig):
     return get_source
 
 
-@pytest.fixture
-def previous_source(get_source):
-    return get_source(PREVIOUS_RELEASE)
+@pytest.fixture(params=[PREVIOUS_RELEASE, pytest.param("1.5", marks=pytest.mark.release)])
+def earlier_source(get_source, request):
+    """The package of the previous release, and that of 1.5, whose handshake and records differ."""
+    return get_source(request.param)

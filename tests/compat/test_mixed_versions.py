@@ -1,4 +1,4 @@
-"""What happens when processes of the previous and the current release meet during an upgrade."""
+"""What happens when processes of an earlier and the current release meet during an upgrade."""
 
 import subprocess
 import sys
@@ -80,8 +80,10 @@ def serve_journal(project):
 @pytest.mark.parametrize("storage", ["journal"])
 @pytest.mark.parametrize("older", ["owner", "client"])
 @pytest.mark.release
-def test_journal_refuses_another_release(project, previous_source, older):
-    sources = {"owner": ROOT, "client": ROOT, older: previous_source}
+def test_journal_refuses_another_release(project, get_source, earlier_source, older):
+    sources = {"owner": ROOT, "client": ROOT, older: earlier_source}
+    # 1.5 doesn't check the owner before it stores a row in the outbox, and the current owner can read that row.
+    uses_outbox = sources["client"] == get_source("1.5")
     project.write("urls.py", ADMIN_URLS)
     project.create(GREETING, ADMIN_SETTINGS)
     use(project, sources["owner"])
@@ -93,8 +95,7 @@ def test_journal_refuses_another_release(project, previous_source, older):
             return f"(process {owner.pid}) cannot be used" in text and ADVICE in text
 
         refusals = dict(line.split(" ", 1) for line in project.python(ENQUEUE).splitlines())
-        # The current owner can read the rows of every earlier release, which doesn't check before it stores one.
-        assert list(refusals) == (["plain", "atomic"] if older == "owner" else ["plain"])
+        assert list(refusals) == (["plain"] if uses_outbox else ["plain", "atomic"])
         assert all(map(is_refusal, refusals.values())), refusals
         assert is_refusal(project.python(OPEN_ADMIN))
         for command in ["belay_jobs", "cancel", "--queue", "default"], ["belay_stats"]:
@@ -113,7 +114,7 @@ def test_journal_refuses_another_release(project, previous_source, older):
     assert worker.wait(90) == 0, (
         project.log()
     )  # A worker that was refused takes over once the owner has stopped.
-    assert sorted(project.notes()) == (["before"] if older == "owner" else ["atomic", "before"])
+    assert sorted(project.notes()) == (["atomic", "before"] if uses_outbox else ["before"])
     assert {(row["state"], row["attempt"]) for row in project.jobs()} == {("succeeded", 1)}
 
 
@@ -154,12 +155,12 @@ ENQUEUE_EACH_KIND = """
 """
 
 
-def test_previous_release_enqueues_for_a_current_worker_on_postgresql(project, previous_source):
+def test_earlier_release_enqueues_for_a_current_worker_on_postgresql(project, earlier_source):
     project.create(SHOP, QUEUES={"default": 4})
     project.start_worker()
     project.python("record.enqueue('started').result(timeout=60)")
 
-    use(project, previous_source)
+    use(project, earlier_source)
     project.python(ENQUEUE_EACH_KIND)
     project.until(lambda: {"start first", "debounced", "tail"} <= set(project.notes()))
     project.until(lambda: project.sql("SELECT 1 FROM belay_jobs WHERE await_name = 'paid'"))
@@ -198,11 +199,11 @@ PAYMENT = """
 
 @pytest.mark.release
 @pytest.mark.parametrize("has_undo", [False, True])
-def test_unanswered_call_keeps_its_key_after_an_upgrade(project, previous_source, has_undo):
+def test_unanswered_call_keeps_its_key_after_an_upgrade(project, earlier_source, has_undo):
     project.create(PAYMENT.replace("UNDO = False", f"UNDO = {has_undo}"))
-    project.environment["PYTHONPATH"] = str(previous_source)
+    project.environment["PYTHONPATH"] = str(earlier_source)
     project.python("buy.enqueue()")
-    for turn, source in enumerate([previous_source, ROOT, ROOT, ROOT]):
+    for turn, source in enumerate([earlier_source, ROOT, ROOT, ROOT]):
         project.environment["PYTHONPATH"] = str(source)
         if turn > 1 or (turn and has_undo):  # The history shows that the call has begun.
             project.write("guard")
@@ -228,7 +229,7 @@ MAIL = """
 
 @pytest.mark.release
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
-def test_rate_limit_and_its_line_outlast_an_upgrade(project, previous_source):
+def test_rate_limit_and_its_line_outlast_an_upgrade(project, earlier_source):
     def run(source, code):
         project.environment["PYTHONPATH"] = str(source)
         code = f"from shop.jobs import *; {code}; print(client.__file__)"
@@ -236,7 +237,7 @@ def test_rate_limit_and_its_line_outlast_an_upgrade(project, previous_source):
         return "".join(project.notes())
 
     project.create(MAIL, 'import os; BELAY["RATES"] = {"mail": os.environ.get("RATE", "2/h")}')
-    assert run(previous_source, "[send.enqueue(name) for name in 'abcd']; drain()") == "ab"
+    assert run(earlier_source, "[send.enqueue(name) for name in 'abcd']; drain()") == "ab"
     if project.storage == "journal":
         stop_owner(project.path / "journal")
     assert run(ROOT, "send.enqueue('e'); drain()") == "ab"

@@ -15,15 +15,6 @@ from tests.compat.scenario import PREVIOUS_SETTINGS
 from tests.prerequisites import ROOT
 
 SETTINGS = {"previous": PREVIOUS_SETTINGS, "new": {}}
-#: The programs whose behavior has changed, so that only the ledger judges them. Each has a pattern for its description,
-#: and one for a line of its outcome on the previous release.
-CHANGED = {
-    "a step in a handler, after an error or a crash": (r"locked'", r" is \w+: \w+|DIES"),
-    "a budget no longer stops a free undo": (r"budget \d", r"^the cleanup of job \d+ is failed: JobFailed"),
-    "a parent without undos warns about its child's work": (r"'child'", r" is REPLACED .*: job \d+$"),
-}
-#: After an upgrade, a fork that reruns a rolled-back step waits for its divergence to be accepted. The model doesn't do that.
-FROZEN_FORK = re.compile(r"job (?!1 )\d+ raised ReplayDiverged.*An exception handler may have made that call")
 
 
 class Process:
@@ -91,19 +82,8 @@ class Comparison:
         expected = self._play("previous", seed)
         # Both releases would agree on a program that is broken.
         assert not [line for line in expected["outcome"] if re.search(r" raised .*<-- FAULT$", line, re.S)]
-        has_changed = any(
-            re.search(program, expected["outcome"][0])
-            and any(re.search(event, line) for line in expected["outcome"])
-            for program, event in CHANGED.values()
-        )
         for label, actual in self._play_routes(seed, expected["turns"]):
-            may_freeze = label != "new" and "'mixed_block'" in actual["outcome"][0]
-            if may_freeze and any(map(FROZEN_FORK.match, actual["outcome"])):
-                continue
-            if has_changed:
-                if any(line.endswith("<-- FAULT") for line in actual["outcome"]):
-                    return "\n".join([f"Seed {seed} has a fault on {label}.", *actual["outcome"]])
-            elif actual["outcome"] != expected["outcome"]:
+            if actual["outcome"] != expected["outcome"]:
                 outcomes = expected["outcome"], actual["outcome"]
                 lines = unified_diff(*outcomes, "previous", label, n=1000, lineterm="")
                 return "\n".join([f"Seed {seed} differs.", *lines])

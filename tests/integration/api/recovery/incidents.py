@@ -24,7 +24,7 @@ from django_belay.records.cleanup import is_compensating
 from django_belay.records.retention import RetentionPolicy
 from tests.integration.api.recovery import tickets
 from tests.integration.api.recovery.accidents import ACCIDENTS, DAY_S, AccidentWorker
-from tests.integration.api.recovery.simulations import CONFIRMED, MAX_EVENTS, Simulation, list_jobs
+from tests.integration.api.recovery.simulations import MAX_EVENTS, Simulation, list_jobs
 from tests.integration.api.recovery.ticket_ledger import TicketLedger
 from tests.integration.api.recovery.workers import Declined
 
@@ -261,7 +261,7 @@ class IncidentSimulation(Simulation):
                 self.settle()
         for cleanup in self.list_failed_cleanups():
             self.ledger.tell(
-                cleanup.id, f"is RETRIED: {cleanup.retry(budget=Budget(usd=1000), **CONFIRMED).reason}"
+                cleanup.id, f"is RETRIED: {cleanup.retry(budget=Budget(usd=1000), confirm=True).reason}"
             )
             self.settle()
         for one in list_jobs():

@@ -1,7 +1,6 @@
 """An operator who retries, unfreezes, forks, replaces and cancels jobs at random while two workers run them."""
 
 import random
-from inspect import signature
 from unittest.mock import patch
 
 import pytest
@@ -20,8 +19,6 @@ from tests.integration.api.recovery.workers import STOPPED_EARLY, Worker
 
 ORDERS, MOVES, MAX_FORKS, MAX_EVENTS = 2, 50, 5, 1000
 PLENTY = Budget(usd=1000)
-#: The comparison also runs this on the previous release, which asks for no confirmation.
-CONFIRMED = {"confirm": True} if "confirm" in signature(client.retry).parameters else {}
 
 
 def list_jobs(**filters):
@@ -118,7 +115,7 @@ class Simulation:
         replace = self.should_replace(original)
         event = f"({original.state}) is {'REPLACED' if replace else 'FORKED'} from {point}"
         try:
-            handle = original.fork(point, budget=budget, replace=replace, **CONFIRMED)
+            handle = original.fork(point, budget=budget, replace=replace, confirm=True)
         except BelayError as error:
             self.ledger.tell(original.id, f"{event}: refused ({error!s:.60})")
             return None
@@ -140,7 +137,7 @@ class Simulation:
 
     def retry_job(self, handle):
         is_done = handle.retry(
-            budget=None if handle.job.budget_usd_micros is None else PLENTY, **CONFIRMED
+            budget=None if handle.job.budget_usd_micros is None else PLENTY, confirm=True
         ).done
         self.ledger.tell(handle.id, f"is RETRIED{'' if is_done else ': refused'}")
         if is_done:
@@ -152,8 +149,8 @@ class Simulation:
 
     def unfreeze(self, order):
         self.ledger.tell(order.id, "is RESUMED")
-        if not order.retry(**CONFIRMED).done:  # That continues a job that its handler has stopped.
-            order.unfreeze(**CONFIRMED)
+        if not order.retry(confirm=True).done:  # That continues a job that its handler has stopped.
+            order.unfreeze(confirm=True)
 
     def cancel(self):
         if orders := self.list_orders(*INCOMPLETE):
