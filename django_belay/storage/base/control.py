@@ -122,5 +122,9 @@ class ControlStorage(Protocol):
         """Erase a job, and the copies of its outcome in these forks and cleanup jobs of its ancestors."""
 
     @read()
+    def find_leaves(self, job_ids: Sequence[int]) -> list[int]:
+        """Return the IDs of those jobs that have no child job, no other link and no dependency, in any order."""
+
+    @read()
     def find_copies(self, job_ids: Sequence[int]) -> list[Job]:
         """Return the ``on_failure`` jobs and the cleanup jobs of these rows, in any state and order."""

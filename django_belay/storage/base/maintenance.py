@@ -7,9 +7,10 @@ from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
+from django_belay.contract.job import Signal
 from django_belay.contract.state import State
 from django_belay.records.retention import RetentionPolicy
-from django_belay.storage.base.declarations import local, write
+from django_belay.storage.base.declarations import local, read, write
 
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage
@@ -60,6 +61,17 @@ class MaintenanceStorage(Protocol):
 
     @write(repeatable=True)
     def prune_nodes(self, *, older_than: datetime) -> int: ...
+
+    @read()
+    def find_signals(self, scopes: Sequence[str], names: Sequence[str]) -> list[Signal | None]:
+        """Return the signal for each pair of a scope and a name."""
+
+    @write(repeatable=True)
+    def put_marks(self, scope: str, job_ids: Sequence[int], *, now: datetime) -> None:
+        """Store a *mark* for each job that has none: a signal that is named after its ID, and wakes nothing."""
+
+    def clear_marks(self, scope: str, job_ids: Sequence[int]) -> list[int]:
+        """Delete the marks of jobs, and return the IDs of those that had one, in the given order."""
 
     @write(repeatable=True)
     def resettle_parents(self, *, now: datetime) -> int:

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, Protocol
 
 from django_belay.contract.job import JSON, Event, Lease, RunStatus, Step
-from django_belay.storage.base.declarations import read
+from django_belay.storage.base.declarations import read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -90,6 +90,10 @@ class StepStorage(Protocol):
         Raises:
             JobNotFound: The job does not exist. Nothing was written.
         """
+
+    @write(repeatable=True)
+    def put_steps(self, job_ids: Sequence[int], steps: Sequence[NewStep], *, now: datetime) -> None:
+        """Record one step without a cost for each of several jobs. Skip the steps that exist and the jobs that don't."""
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""

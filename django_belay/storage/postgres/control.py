@@ -31,6 +31,7 @@ from django_belay.records.cleanup import CLEANUP_STARTS, NEEDED, NOT_RESUMABLE, 
 from django_belay.records.compensations import DECLARED
 from django_belay.records.copies import KEY_PREFIXES
 from django_belay.records.lines import is_successor, must_rejoin, successor_key
+from django_belay.records.reserved import RETRYING_SCOPE
 from django_belay.storage.base import trees
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
@@ -68,6 +69,9 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
 
     def erase_child(self, job_id: int, holder_ids: Sequence[int], *, now: datetime) -> Controlled:
         return _to_result(job_id, atomically(self.session, partial(erase, job_id, holder_ids)))
+
+    def find_leaves(self, job_ids: Sequence[int]) -> list[int]:
+        return [job_id for (job_id,) in self.session.run("find_leaves", {"ids": list(job_ids)})]
 
     def find_copies(self, job_ids: Sequence[int]) -> list[Job]:
         rows = self.session.run("find_copies", {"ids": list(job_ids), "prefixes": list(KEY_PREFIXES)})
@@ -143,7 +147,8 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
             for name, prefix in resumption.get_renames(action).items():
                 transaction.run("rename_step", {"ids": list(applied.changes), "name": name, "prefix": prefix})
         elif isinstance(action, Cancel):
-            transaction.send("clear_retrying", {"ids": list(applied.changes)})
+            # Keep cancelled jobs out of the records that queries for retrying jobs read.
+            transaction.send("clear_marks", {"scope": RETRYING_SCOPE, "ids": list(applied.changes)})
             special = _flag_running(transaction, action, ids, applied, now)
         elif isinstance(action, Unfreeze):
             transaction.send("note_unfrozen", {"ids": list(applied.changes), "now": now})
@@ -193,7 +198,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
     def _cancel_trees(self, action: Cancel, job_ids: Sequence[int], now: datetime) -> Iterator[Controlled]:
         """Cancel each tree in turn. Consecutive jobs that are a whole tree by themselves share a transaction."""
         for chunk in chunks(job_ids, CHUNK_SIZE):
-            leaves = self._find_leaves(chunk) if len(chunk) > 1 else set()
+            leaves = set(self.find_leaves(chunk)) if len(chunk) > 1 else set()
             for is_leaf, ids in groupby(chunk, leaves.__contains__):
                 if is_leaf:
                     yield from self._cancel_leaves(action, list(ids), now)
@@ -205,14 +210,11 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
 
     def _cancel_leaves(self, action: Cancel, ids: Sequence[int], now: datetime) -> Iterator[Controlled]:
         roots = self._transition(action, ids, now, size=CHUNK_SIZE)
-        leaves = self._find_leaves(ids)  # One may have spawned in the meantime.
+        leaves = set(self.find_leaves(ids))  # One may have spawned in the meantime.
         for root in roots:
             yield root
             if root.job_id not in leaves:
                 yield from self._cancel_descendants(action, [root.job_id], root, now)
-
-    def _find_leaves(self, ids: Sequence[int]) -> set[int]:
-        return {job_id for (job_id,) in self.session.run("find_leaves", {"ids": list(ids)})}
 
     def _cancel_descendants(
         self, action: Cancel, links: Sequence[int], root: Controlled, now: datetime

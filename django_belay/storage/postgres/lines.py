@@ -17,6 +17,7 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import Contended, StorageError
 from django_belay.records.debounce import current_key, is_next, next_key
 from django_belay.records.lines import SERIAL_LINE, get_line, get_serial_key, is_successor
+from django_belay.records.reserved import REPLACED_SCOPE
 from django_belay.records.succession import Succession, cancel_for
 from django_belay.storage.base import Inserted
 from django_belay.storage.base.control import ControlStorage
@@ -110,7 +111,7 @@ class LineMixin(StoreMixin, ControlStorage):
         if not cancelled:
             return first.changed
         if stopped := [result.job_id for result in cancelled if result.state == "cancelled"]:
-            self.session.run("note_replaced", {"ids": stopped, "now": now})
+            self.session.run("put_marks", {"scope": REPLACED_SCOPE, "ids": stopped, "now": now})
         return first.changed + len(cancelled) + step([str(job.unique_key) for job in first.replacing]).changed
 
     def _advance_after_commit(self, lines: Iterable[str | None], now: datetime) -> None:

@@ -13,12 +13,16 @@ from itertools import chain
 from typing import Self, TypeVar
 
 from django_belay.contract import names, transition
+from django_belay.contract.job import Signal
+from django_belay.contract.names import parse_job_scope
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.records.reserved import IN_TRANSIT, SWEEP_SCOPE
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, create_wait_budget, is_outage, send_grouped
 from django_belay.storage.postgres.locks import lock
+from django_belay.storage.postgres.pins import array_params
+from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import Run, Transaction, atomically
 from django_belay.storage.postgres.signals import SignalMixin, deliver
 from django_belay.storage.postgres.sweeps import PartialSweep
@@ -54,6 +58,22 @@ class ReconcileMixin(SignalMixin):
         self.write_signal(
             SWEEP_SCOPE, "last", {"id": self._last_sweep_id, "cursors": sweep.next_cursors}, now=now
         )
+
+    def find_signals(self, scopes: Sequence[str], names: Sequence[str]) -> list[Signal | None]:
+        numbers = list(range(len(scopes)))
+        params = array_params(self._find_pin([parse_job_scope(scope)]) for scope in scopes)
+        params |= {"ns": numbers, "scopes": list(scopes), "names": list(names), "newer_thans": []}
+        signals = {row[0]: from_row(Signal, row[1:]) for row in self.session.run("find_signals", params)}
+        return list(map(signals.get, numbers))
+
+    def put_marks(self, scope: str, job_ids: Sequence[int], *, now: datetime) -> None:
+        self.session.run("put_marks", {"scope": scope, "ids": list(job_ids), "now": now})
+
+    def clear_marks(self, scope: str, job_ids: Sequence[int]) -> list[int]:
+        cleared = {
+            name for (name,) in self.session.run("clear_marks", {"scope": scope, "ids": list(job_ids)})
+        }
+        return [job_id for job_id in job_ids if str(job_id) in cleared]
 
     def resettle_parents(self, *, now: datetime) -> int:
         def find(run: Run, ids: Sequence[int]) -> list[int]:
@@ -117,7 +137,7 @@ class ReconcileMixin(SignalMixin):
     def _mark_late_signals(self, now: datetime) -> None:
         """Mark as in transit the signals that another SDK sent to a job's earlier link."""
         for batch in self.sweep.signals():
-            sent = [(names.parse_job_scope(scope), name) for scope, name in batch if not name.startswith("$")]
+            sent = [(parse_job_scope(scope), name) for scope, name in batch if not name.startswith("$")]
             if to_jobs := [(job_id, name) for job_id, name in sent if job_id is not None]:
                 job_ids, signal_names = map(list, zip(*to_jobs, strict=True))
                 self.session.run("mark_late_signals", {"job_ids": job_ids, "names": signal_names, "now": now})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import datetime
@@ -77,6 +78,14 @@ class StepMixin(PinMixin):
         if not written.inserted and (recorded := self.find_step(job_id, step.name)):
             return replace(written, value=recorded.value)
         return written
+
+    def put_steps(self, job_ids: Sequence[int], steps: Sequence[NewStep], *, now: datetime) -> None:
+        writes = [StepWrite(self._pin(pk), step, now) for pk, step in zip(job_ids, steps, strict=True)]
+        written = _read_written(self.session.run("put_steps", _build_params(writes)), writes)
+        for write in writes:
+            if write.pin.job_id not in written:  # The job is locked or missing.
+                with suppress(JobNotFound):
+                    _put_step(self.session, write)
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         params = {**self._pin(job_id).params, "payload": json_text(payload), "now": now}

@@ -12,6 +12,7 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes
 from django_belay.records import succession
 from django_belay.records.lines import get_line, get_serial_key, successor_key
+from django_belay.records.reserved import REPLACED_SCOPE
 from django_belay.records.succession import Earlier, Succession
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
@@ -65,7 +66,7 @@ def advance(
     if ended:
         apply_transition(transaction, [_end(job, changes) for job, changes in ended], poke=poke, now=now)
         cancelled = [job.id for job, changes in ended if changes.state == "cancelled"]
-        transaction.send("note_replaced", {"ids": cancelled, "now": now})
+        transaction.send("put_marks", {"scope": REPLACED_SCOPE, "ids": cancelled, "now": now})
     winners = {merge.winner.id: merge.winner for merge in merges if merge.winner}
     stored = {job.id: job for jobs in waiting.values() for job in jobs}
     changed = [job for job in winners.values() if job != stored[job.id]]

@@ -72,6 +72,15 @@ def test_list_signals_is_ordered_by_name(store: Storage, clock: SimClock) -> Non
     assert [signal.name for signal in store.list_signals("s")] == ["a", "b"]
 
 
+def test_marks_are_stored_read_and_cleared_in_groups(store: Storage, clock: SimClock) -> None:
+    store.put_marks("other", [9], now=clock.now())
+    for ids in ([10, 9], [9, 11]):
+        store.put_marks("marks", ids, now=clock.now())
+    assert store.clear_marks("marks", [11, 8, 9]) == [11, 9]
+    found = store.find_signals(["marks", "marks", "other"], ["9", "10", "9"])
+    assert [one and (one.scope, one.name) for one in found] == [None, ("marks", "10"), ("other", "9")]
+
+
 def test_signal_to_missing_job_is_rejected(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
     ack_job(store, clock, job, make_awaiting(job, scope=job_scope(5)))

@@ -29,7 +29,7 @@ from django_belay.records import cancel_requests, deadlines, resumption
 from django_belay.records.cleanup import CLEANUP_STARTS, can_dismiss, find_own_children, is_spared
 from django_belay.records.erasure import ERASED
 from django_belay.records.lines import get_serial_key, is_successor, must_rejoin, successor_key
-from django_belay.records.messages import get_first_id
+from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.reserved import (
     ADDED_KEY,
     CLEANUP,
@@ -93,6 +93,16 @@ class ControlOperations(Operations, ControlStorage):
             return Controlled.refused(job_id, state) if state else Controlled.missing(job_id)
         erase(txn, links, holder_ids)
         return Controlled(job_id=job_id, state=state)
+
+    @locked
+    def find_leaves(self, txn: Transaction, job_ids: Sequence[int]) -> list[int]:
+        jobs = map(row_to_job, filter(None, map(txn.find, job_ids)))
+        return [
+            job.id
+            for job in jobs
+            if get_first_id(job) == job.id
+            and not (has_continued(job) or job.wf_deps or txn.indexes.list_children(job.id))
+        ]
 
     @locked
     def find_copies(self, txn: Transaction, job_ids: Sequence[int]) -> list[Job]:

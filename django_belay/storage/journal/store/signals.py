@@ -42,6 +42,12 @@ class SignalOperations(StepOperations):
         return None
 
     @locked
+    def find_signals(
+        self, txn: Transaction, scopes: Sequence[str], names: Sequence[str]
+    ) -> list[Signal | None]:
+        return [self.find_signal([scope], name) for scope, name in zip(scopes, names, strict=True)]
+
+    @locked
     def check_waits(
         self, txn: Transaction, job_ids: Sequence[int], waits: Sequence[Awaiting | None]
     ) -> tuple[Mapping[int, RunStatus], list[int]]:
@@ -108,6 +114,16 @@ class SignalOperations(StepOperations):
     @atomic("clear_signal")
     def clear_signal(self, txn: Transaction, scope: str, name: str) -> bool:
         return delete_signal(txn, scope, name)
+
+    @atomic("put_signal")
+    def put_marks(self, txn: Transaction, scope: str, job_ids: Sequence[int], *, now: datetime) -> None:
+        for name in map(str, job_ids):
+            if self.find_signal([scope], name) is None:
+                transitions.write_signal(txn, scope, name, None)
+
+    @atomic("clear_signal")
+    def clear_marks(self, txn: Transaction, scope: str, job_ids: Sequence[int]) -> list[int]:
+        return [job_id for job_id in job_ids if delete_signal(txn, scope, str(job_id))]
 
     @atomic("clear_signal")
     def clear_signal_in_run(

@@ -91,6 +91,14 @@ class StepOperations(Operations):
         add_steps(txn, job_id, [step])
         return StepWritten(value=step.value, inserted=True, status=to_run_status(row))
 
+    @atomic("put_step")
+    def put_steps(
+        self, txn: Transaction, job_ids: Sequence[int], steps: Sequence[NewStep], *, now: datetime
+    ) -> None:
+        for job_id, step in zip(job_ids, steps, strict=True):
+            if txn.has(job_id) and _find_step(txn, job_id, step.name) is None:
+                add_steps(txn, job_id, [step])
+
     @atomic("append_event")
     def append_event(self, txn: Transaction, job_id: int, payload: JSON, *, now: datetime) -> int:
         if not txn.has(job_id):
