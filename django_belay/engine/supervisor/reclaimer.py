@@ -27,9 +27,9 @@ from django_belay.engine.supervisor.tasks import run_tasks
 from django_belay.engine.telemetry import call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import BelayError, Unavailable
 from django_belay.storage.base import Ack, Applied, Reclaimed
+from django_belay.storage.base.reads import read_jobs
 
 BATCH = 200
-MAX_BATCHES = 20
 
 _NEXT = {
     "ready": " It will run again after its backoff.",
@@ -110,10 +110,7 @@ class Reclaimer:
 
     def _reclaim(self, now: datetime) -> int:
         changed = 0
-        for _ in range(MAX_BATCHES):
-            started = time.monotonic()
-            if started < self._reclaim_at:
-                break
+        while (started := time.monotonic()) >= self._reclaim_at:
             self.tried_at = started
             batch = self._storage.reclaim_expired(
                 now=now,
@@ -141,7 +138,8 @@ class Reclaimer:
     def _report(self, batch: Sequence[Reclaimed]) -> None:
         hooks = self._services.hooks
         # Record every failure before any signal receiver runs.
-        rows = [(reclaimed, self._record(reclaimed)) for reclaimed in batch]
+        jobs = self._read_rows(batch)
+        rows = [(reclaimed, self._record(reclaimed, jobs.get(reclaimed.job_id))) for reclaimed in batch]
         wanted = [(item, job) for item, job in rows if job is not None and self._wants_outcome(item)]
         for reclaimed, job in wanted:
             error = {"error": "lease_expired"}
@@ -157,13 +155,27 @@ class Reclaimer:
         definition = self._services.registry.find(reclaimed.kind) if reclaimed.state == "cancelled" else None
         return self._services.hooks.wants_outcome(reclaimed.kind) or bool(definition and definition.extension)
 
-    def _record(self, reclaimed: Reclaimed) -> Job | None:
+    def _needs_row(self, reclaimed: Reclaimed) -> bool:
+        return (
+            reclaimed.state == "failed" or self._services.rollups.is_enabled or self._wants_outcome(reclaimed)
+        )
+
+    def _read_rows(self, batch: Sequence[Reclaimed]) -> dict[int, Job]:
+        try:
+            return {
+                job.id: job
+                for job in read_jobs(self._storage, [one.job_id for one in batch if self._needs_row(one)])
+            }
+        except Exception:  # _record() then reads each row, and reports those that it can't.
+            return {}
+
+    def _record(self, reclaimed: Reclaimed, job: Job | None) -> Job | None:
         """Log a reclaim and defer its ``on_failure``. Return the job's row if it had to be read."""
-        job, has_failed = None, reclaimed.state == "failed"
+        has_failed = reclaimed.state == "failed"
         rollups = self._services.rollups
         try:
-            if has_failed or rollups.is_enabled or self._wants_outcome(reclaimed):
-                job = self._storage.get_job(reclaimed.job_id)
+            if self._needs_row(reclaimed):
+                job = job or self._storage.get_job(reclaimed.job_id)
                 if reclaimed.state in _OUTCOMES:
                     rollups.count_failure(job, _OUTCOMES[reclaimed.state])
                 if has_failed:

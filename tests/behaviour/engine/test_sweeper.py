@@ -158,7 +158,6 @@ def test_clock_that_jumps_ahead_reclaims_and_prunes_nothing(
     when: str,
 ) -> None:
     monkeypatch.setattr(sweeper, "PRUNE_INTERVAL_S", 0.0)
-    monkeypatch.setattr(reclaimer, "BATCH", 0 if when == "after the check" else 200)  # 0: repeat.
     bench.define(lambda: None)
     finished, running = bench.add(), bench.add()
     bench.run()
@@ -174,14 +173,18 @@ def test_clock_that_jumps_ahead_reclaims_and_prunes_nothing(
             clock.advance(timedelta(days=30))
         return result
 
+    def reclaim_and_jump(**options: Any) -> Any:
+        if clock.now() > true_time:  # One repetition after the jump is enough.
+            monkeypatch.setattr(reclaimer, "BATCH", 200)
+        return jump(storage.storage.reclaim_expired(**{**options, "limit": 200}))
+
     if when == "between sweeps":
         jump()
     elif when == "during the check":
         storage.read_clock = lambda: jump(true_time)
     else:
-        storage.reclaim_expired = lambda **options: jump(
-            storage.storage.reclaim_expired(**{**options, "limit": 200})
-        )
+        monkeypatch.setattr(reclaimer, "BATCH", 0)  # Even an empty batch is then repeated.
+        storage.reclaim_expired = reclaim_and_jump
     for _ in range(2):
         assert instance.run_once() == 0
         sweeper_time.seconds += bench.services.options.lease_ttl.total_seconds() / 2
