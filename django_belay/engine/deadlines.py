@@ -36,14 +36,12 @@ if TYPE_CHECKING:
 
 CANCEL: Final = Cancel.automatically(DEADLINE, interrupt=True)
 
-
-def mark_overdue(storage: Storage, job: Job, now: datetime) -> None:
-    storage.write_signal(OVERDUE_SCOPE, str(job.id), None, now=now)
+type _Record = tuple[Job, dict[str, JSON]]
 
 
 def request_cancel(storage: Storage, job: Job, now: datetime) -> None:
     """Set the cancel flag of a running job, and leave its descendants to the next sweep."""
-    mark_overdue(storage, job, now)
+    storage.put_marks(OVERDUE_SCOPE, [job.id], now=now)
     storage.control(replace(CANCEL, tree=False), [job.id], now=now)
 
 
@@ -60,8 +58,8 @@ def admit(storage: Storage, run: Run, now: datetime) -> bool:
     job = run.job
     if run.deadline is not None and run.deadline > now:
         return True
-    stored = _read(storage, job)
-    if not (_is_last_run(job, stored) or _came_in_time(storage, job, stored)):
+    records = _read(storage, [job])
+    if not (any(_is_last_run(*record) for record in records) or _find_in_time(storage, records)):
         request_cancel(storage, job, now)
         return False
     _write(storage, job, {"run": job.leased_by}, now)
@@ -74,16 +72,15 @@ def forget_wait(storage: Storage, job: Job) -> None:
     storage.clear_signal(job_scope(job.id), LAST_RUN)
 
 
-def has_last_run(storage: Storage, job: Job) -> bool:
-    """Return whether an overdue job is waiting for its last run, or is in it."""
-    stored = _read(storage, job) if job.started_at else {}
-    if not stored:
-        return False
-    if _came_in_time(storage, job, stored):
-        return True
-    # The run may have begun since the row was read, and have consumed its event.
-    stored = _read(storage, job)
-    return "run" in stored and _is_last_run(storage.get_job(job.id), stored)
+def find_last_runs(storage: Storage, jobs: Sequence[Job]) -> set[int]:
+    """Return the IDs of the overdue jobs that are waiting for their last run, or are in it."""
+    records = _read(storage, [job for job in jobs if job.started_at])
+    in_time = _find_in_time(storage, records)
+    # A run may have begun since its row was read, and have consumed its event.
+    records = _read(storage, [job for job, _ in records if job.id not in in_time])
+    return in_time | {
+        job.id for job, stored in records if "run" in stored and _is_last_run(storage.get_job(job.id), stored)
+    }
 
 
 def _is_last_run(job: Job, stored: dict[str, JSON]) -> bool:
@@ -91,22 +88,28 @@ def _is_last_run(job: Job, stored: dict[str, JSON]) -> bool:
     return "run" in stored and job.state == "running" and job.leased_by in (stored["run"], None)
 
 
-def _came_in_time(storage: Storage, job: Job, stored: dict[str, JSON]) -> bool:
-    deadline = get_deadline(job.meta)
-    if deadline is None or "signals" not in stored:
-        return False
-    if any(_have_finished(storage, job, group, deadline) for group in stored["spawns"]):
-        return True
-    # A later signal replaces the one that woke the job. Any child also wakes it, so that proves nothing.
-    is_woken = job.state != "awaiting" and job.await_name is None and not stored["spawns"]
-    if is_woken and job.ready_at is not None and job.ready_at <= deadline:
-        return True
-    wait = decode_wait_list(stored["signals"])
-    signals = (
-        storage.find_signal([scope], name, newer_than=newer_than)
-        for scope, name, newer_than in (wait.list_signals() if wait else ())
-    )
-    return any(signal and signal.inserted_at and signal.inserted_at <= deadline for signal in signals)
+def _find_in_time(storage: Storage, records: Sequence[_Record]) -> set[int]:
+    """Return the IDs of the jobs for which an awaited event came before the deadline."""
+    found: set[int] = set()
+    awaited: list[tuple[int, datetime, str, str, datetime | None]] = []
+    for job, stored in records:
+        deadline = get_deadline(job.meta)
+        if deadline is None or "signals" not in stored:
+            continue
+        # A later signal replaces the one that woke the job. Any child also wakes it, so that proves nothing.
+        is_woken = job.state != "awaiting" and job.await_name is None and not stored["spawns"]
+        has_results = any(_have_finished(storage, job, group, deadline) for group in stored["spawns"])
+        if has_results or (is_woken and job.ready_at is not None and job.ready_at <= deadline):
+            found.add(job.id)
+        elif wait := decode_wait_list(stored["signals"]):
+            awaited += [(job.id, deadline, *one) for one in wait.list_signals()]
+    scopes, names = [scope for _, _, scope, _, _ in awaited], [name for *_, name, _ in awaited]
+    signals = storage.find_signals(scopes, names) if awaited else []
+    for (job_id, deadline, _, _, newer_than), signal in zip(awaited, signals, strict=True):
+        sent_at = signal.inserted_at if signal else None
+        if sent_at and sent_at <= deadline and (newer_than is None or sent_at > newer_than):
+            found.add(job_id)
+    return found
 
 
 def _have_finished(storage: Storage, job: Job, spawns: Sequence[str], deadline: datetime) -> bool:
@@ -117,11 +120,18 @@ def _have_finished(storage: Storage, job: Job, spawns: Sequence[str], deadline: 
     return all(child.finished_at is not None and child.finished_at <= deadline for child in children)
 
 
-def _read(storage: Storage, job: Job) -> dict[str, JSON]:
-    """Return the payload of ``LAST_RUN``, unless it was written for an earlier deadline."""
-    signal = storage.find_signal([job_scope(job.id)], LAST_RUN)
-    payload = signal.payload if signal and isinstance(signal.payload, dict) else {}
-    return payload if payload.get("at") == get_deadline_ms(job.meta) else {}
+def _read(storage: Storage, jobs: Sequence[Job]) -> list[_Record]:
+    """Return the jobs that have a ``LAST_RUN`` for their current deadline, each with its payload."""
+    signals = (
+        storage.find_signals([job_scope(job.id) for job in jobs], [LAST_RUN] * len(jobs)) if jobs else []
+    )
+    return [
+        (job, signal.payload)
+        for job, signal in zip(jobs, signals, strict=True)
+        if signal
+        and isinstance(signal.payload, dict)
+        and signal.payload.get("at") == get_deadline_ms(job.meta)
+    ]
 
 
 def _write(storage: Storage, job: Job, payload: dict[str, JSON], now: datetime) -> None:

@@ -7,6 +7,7 @@ scope. A sweeper that has the option enqueues the follow-up; other records expir
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -119,12 +120,12 @@ def defer_failure(services: Services, job: Job) -> None:
         )
 
 
-def enqueue_for_deadline(services: Services, job: Job) -> None:
-    """Enqueue the ``on_failure`` job of a job that its deadline has cancelled, or leave it to a sweeper with its kind."""
-    if job.kind not in services.registry:
-        defer_failure(services, job)
-    else:  # A job may be cancelled twice without an attempt in between.
-        _insert_once(services, job, DEADLINE, f"{DEADLINE}:{Cancellation.latest(job.id, job.errors).number}")
+def enqueue_for_deadlines(services: Services, jobs: Sequence[Job]) -> None:
+    """Enqueue the ``on_failure`` jobs of jobs that missed their deadlines, or leave that to a sweeper with the kind."""
+    for job in jobs:
+        if job.kind not in services.registry:
+            defer_failure(services, job)
+    _insert(services, [row for job in jobs for row in _build_for_deadline(services, job)])
 
 
 def enqueue_deferred(services: Services) -> int:
@@ -133,25 +134,37 @@ def enqueue_deferred(services: Services) -> int:
     for record in services.storage.list_signals(ON_FAILURE_SCOPE):
         if _get_on_failure(services, record.payload["kind"]) is not None:
             with suppress(JobNotFound):
-                _enqueue(services, record)
+                _insert(services, _build_for_record(services, record))
             handled += services.storage.clear_signal(ON_FAILURE_SCOPE, record.name)
     return handled
 
 
-def _enqueue(services: Services, record: Signal) -> None:
+def _build_for_record(services: Services, record: Signal) -> list[NewJob]:
     job, now = services.storage.get_job(record.payload["id"]), services.clock.now()
     if has_missed_deadline(job.state, job.errors) and job.attempt == record.payload["attempt"]:
-        enqueue_for_deadline(services, job)
-        return
+        return _build_for_deadline(services, job)
     if (job.state, job.attempt) != ("failed", record.payload["attempt"]):
-        return  # The job has been retried.
+        return []  # The job has been retried.
     if record.payload["known"] and now - (job.finished_at or now) > DEPLOYMENT_WINDOW:
-        return
-    _insert_once(services, job, "lease_expired", str(job.attempt))
+        return []
+    return _build_once(services, job, "lease_expired", str(job.attempt))
 
 
-def _insert_once(services: Services, job: Job, error: str, suffix: str) -> None:
-    for new in build_follow_ups(services, job.id, job.kind, job.meta, error=error):
-        # Another sweeper may insert the same follow-up after this one has finished.
-        unique = replace(new, unique_key=f"{new.unique_key}:{suffix}", unique_mode="always")
-        services.storage.insert_jobs([unique], now=services.clock.now())
+def _build_for_deadline(services: Services, job: Job) -> list[NewJob]:
+    # A job may be cancelled twice without an attempt in between.
+    return _build_once(
+        services, job, DEADLINE, f"{DEADLINE}:{Cancellation.latest(job.id, job.errors).number}"
+    )
+
+
+def _build_once(services: Services, job: Job, error: str, suffix: str) -> list[NewJob]:
+    # Another sweeper may insert the same follow-up after this one has finished.
+    return [
+        replace(new, unique_key=f"{new.unique_key}:{suffix}", unique_mode="always")
+        for new in build_follow_ups(services, job.id, job.kind, job.meta, error=error)
+    ]
+
+
+def _insert(services: Services, rows: Sequence[NewJob]) -> None:
+    if rows:
+        services.storage.insert_jobs(rows, now=services.clock.now())

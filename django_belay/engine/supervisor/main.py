@@ -135,7 +135,7 @@ class Supervisor:
                 "sweep",
                 self._sweep,
                 interval_s=options.sweep_interval_s,
-                meanwhile=self._sweeper.prune_more,
+                meanwhile=self._catch_up,
                 log=sweeper_log,
             ),
             Loop("beat", self._heartbeats.write, interval_s=lambda: self._heartbeats.interval_s),
@@ -462,6 +462,10 @@ class Supervisor:
             self._first_tick.set()
         with self._sweep_lock:
             self._sweeper.maintain()
+
+    def _catch_up(self) -> bool:
+        with self._sweep_lock:
+            return self._sweeper.catch_up()
 
     def _finish_sweeping(self) -> None:
         with self._sweep_lock:

@@ -1,7 +1,10 @@
 """Reclaim expired leases, repair missed wake-ups and prune old data (§6, §8.4, §8.7).
 
-Every operation is idempotent and bounded, so any number of sweepers may run. A process that keeps sweeping calls
+Every operation is idempotent, so any number of sweepers may run. A process that keeps sweeping calls
 ``reclaimer.run_once()`` and ``maintain()`` in separate threads, because one slow statement would delay both.
+
+Overdue jobs and cleanups can come in any number. They take turns with the other tasks, and ``catch_up()`` repeats
+these turns without a pause until none is left. A worker can stop between any two turns.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ from django_belay.storage.base import SharedSweeps, Storage
 #: Limits ``finish()``, because a row that cannot be repaired may count as a change in every pass.
 MAX_FINAL_PASSES = 50
 PRUNE_INTERVAL_S = 60.0
+#: How long a task with a backlog works before the other tasks run again.
+TURN_S = 0.25
 #: Warn about transactions that have been open for longer than this.
 OLD_TRANSACTION_S = 600.0
 
@@ -47,6 +52,7 @@ class Sweeper:
         self.reclaimer = Reclaimer(services, self._clock_check)
         self.pruner = Pruner(services)
         self._overdue = OverdueScanner(services)
+        self._is_behind = False  # Whether a task had work left at the end of its turn.
         self._is_standby = False  # Whether another sweeper did the last shared sweep.
         self._prune_at = 0.0
         self._slow_until = -math.inf  # When the last slow sweep ended.
@@ -82,11 +88,19 @@ class Sweeper:
             self._services.rollups.flush()
         return changed
 
-    def prune_more(self) -> int:
-        """Continue the pruning that a sweep began, and return the number of deleted rows.
+    def catch_up(self) -> bool:
+        """Continue the work that a sweep began. Call this between sweeps until it returns false."""
+        if self._is_waiting_for_reclaimer():
+            return False
+        if self._is_behind:
+            if (now := self._clock_check.read()) is None:
+                return False
+            with self._timed():
+                self._repair(now, complete=False)
+        return bool(self.prune_more()) or self._is_behind
 
-        Call this between sweeps until it returns zero.
-        """
+    def prune_more(self) -> int:
+        """Continue the pruning that a sweep began, and return the number of deleted rows."""
         if self._is_waiting_for_reclaimer():
             return 0
         with self._timed():
@@ -123,22 +137,29 @@ class Sweeper:
 
     def _repair(self, now: datetime, complete: bool) -> int:
         if complete or not self._storage.capabilities.shared_sweeps:
-            return run_tasks(self._list_repairs(self._storage, now), must_finish=complete)
+            return self._run_repairs(self._storage, now, complete)
         with cast(SharedSweeps, self._storage).share_sweep(now=now) as view:
             self._is_standby = view is None
-            return 0 if view is None else run_tasks(self._list_repairs(view, now))
+            return 0 if view is None else self._run_repairs(view, now, complete)
 
-    def _list_repairs(self, storage: Storage, now: datetime) -> dict[str, Callable[[], int]]:
-        return {
+    def _run_repairs(self, storage: Storage, now: datetime, complete: bool) -> int:
+        cleanups, turn_s = (
+            CleanupScanner(storage, self._options.max_attempts),
+            math.inf if complete else TURN_S,
+        )
+        repairs: dict[str, Callable[[], int]] = {
             "reconcile parent jobs": lambda: storage.resettle_parents(now=now),
             "reconcile signal waits": lambda: storage.resettle_signals(now=now),
             "reconcile messages": lambda: storage.resettle_messages(now=now),
             "reconcile workflows": lambda: storage.resettle_workflows(now=now),
-            "cancel overdue jobs": lambda: self._overdue.scan(storage, now),
-            "enqueue cleanup jobs": lambda: CleanupScanner(storage, self._options.max_attempts).scan(now),
+            "cancel overdue jobs": lambda: self._overdue.scan(now, turn_s),
+            "enqueue cleanup jobs": lambda: cleanups.scan(now, turn_s),
             "release debounced and serial jobs": lambda: storage.resettle_lines(now=now),
             "report replaced jobs": lambda: announce_replaced(self._services, self._storage),
         }
+        changed = run_tasks(repairs, must_finish=complete)
+        self._is_behind = self._overdue.is_behind or cleanups.is_behind
+        return changed
 
     def _begin_pruning(self, now: datetime) -> int:
         self.pruner.begin(now, is_standby=self._is_standby)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from django_belay.engine.telemetry import sweeper_log
-from django_belay.exceptions import Contended, StatementTimeout, Unavailable
+from django_belay.exceptions import Contended, JobNotFound, StatementTimeout, StorageError, Unavailable
 
 
 def run_tasks(tasks: Mapping[str, Callable[[], int]], *, must_finish: bool = False) -> int:
@@ -31,3 +31,22 @@ def run_tasks(tasks: Mapping[str, Callable[[], int]], *, must_finish: bool = Fal
     if failures:
         raise failures[0]
     return changed
+
+
+def run_grouped[T](
+    task: Callable[[Sequence[T]], int], jobs: Sequence[T], on_error: Callable[[T, StorageError], None]
+) -> int:
+    """Run a task for a group of jobs, and return the number of changes. The task must be safe to repeat.
+
+    If it fails, try each job by itself, so that one that is unreadable doesn't hold up the others.
+    """
+    try:
+        return task(jobs) if jobs else 0
+    except (JobNotFound, StorageError) as error:
+        if len(jobs) == 1:
+            if isinstance(error, Unavailable):
+                raise
+            if isinstance(error, StorageError):
+                on_error(jobs[0], error)
+            return 0
+    return sum(run_grouped(task, [job], on_error) for job in jobs)

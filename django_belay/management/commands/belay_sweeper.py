@@ -76,7 +76,7 @@ class Command(output.PrintingCommand):
         make_loop = partial(Loop, interval_s=interval_s, log=sweeper_log)
         loops = [
             make_loop("reclaim", sweeper.reclaimer.run_once),
-            make_loop("sweep", sweeper.maintain, meanwhile=sweeper.prune_more),
+            make_loop("sweep", sweeper.maintain, meanwhile=sweeper.catch_up),
         ]
         orphans = OrphanReaper()
         for loop in loops:

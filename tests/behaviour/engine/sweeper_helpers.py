@@ -26,7 +26,7 @@ class StorageProxy:
     @contextlib.contextmanager
     def share_sweep(self, *, now: datetime) -> Any:
         with self.storage.share_sweep(now=now) as view:
-            proxy = StorageProxy(view, self.clock)
+            proxy = type(self)(view, self.clock)
             vars(proxy).update(vars(self), storage=view)
             yield view and proxy
 

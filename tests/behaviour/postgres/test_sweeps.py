@@ -263,10 +263,10 @@ def test_cleanups_of_one_cancellation_are_enqueued_in_batches(
     sweeper, postgres_store, clock, monkeypatch, no_rotations
 ):
     monkeypatch.setattr(cleanups, "BATCH", 2)
-    monkeypatch.setattr(cleanups, "MAX_JOBS", 4)
+    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.TURN_S", 0)
     cancel(postgres_store, clock, *(add_parked(postgres_store, clock) for _ in range(7)))
     clock.advance(600)
-    assert [sweeper.reconcile(complete=False) for _ in range(3)] == [4, 3, 0]
+    assert [sweeper.reconcile(complete=False) for _ in range(5)] == [2, 2, 2, 1, 0]
 
 
 @pytest.mark.parametrize("last", ["grandchild", "cleanup", "cleanup of child"])

@@ -37,7 +37,7 @@ def test_sweeper_that_dies_after_the_insert_causes_no_duplicate(store, clock):
         def __getattr__(self, name):
             return getattr(store, name)
 
-        def put_step(self, *args, **kwargs):
+        def put_steps(self, *args, **kwargs):
             raise SystemExit
 
     cancel(store, clock, saga := add_parked(store, clock))
@@ -45,6 +45,13 @@ def test_sweeper_that_dies_after_the_insert_causes_no_duplicate(store, clock):
         CleanupScanner(Dying()).scan(clock.now())
     assert [CleanupScanner(store).scan(clock.now()) for _ in range(2)] == [1, 0]
     assert list_keys(store) == [f"$cleanup:{saga}:1"]
+
+
+def test_steps_of_several_jobs_skip_missing_jobs_and_keep_earlier_values(store, clock):
+    first, second = (add_parked(store, clock, has_cleanup=False) for _ in range(2))
+    store.put_step(first, NewStep(name="s", value=b"1"), now=clock.now())
+    store.put_steps([second + 1, first, second], [NewStep(name="s", value=b"2")] * 3, now=clock.now())
+    assert [store.find_step(pk, "s").value for pk in (first, second)] == [b"1", b"2"]
 
 
 def test_each_cancellation_has_its_own_number(store, clock):
@@ -59,11 +66,11 @@ def test_each_cancellation_has_its_own_number(store, clock):
 
 def test_scans_work_through_a_backlog(store, clock, monkeypatch):
     monkeypatch.setattr(cleanups, "BATCH", 2)
-    monkeypatch.setattr(cleanups, "MAX_JOBS", 4)
     cancel(store, clock, *(add_parked(store, clock) for _ in range(5)))
     clock.advance(3600)
     scanner = CleanupScanner(store)
-    assert [scanner.scan(clock.now()) for _ in range(3)] == [4, 1, 0]
+    assert [scanner.scan(clock.now(), turn_s=0), scanner.is_behind] == [2, True]
+    assert [scanner.scan(clock.now()), scanner.is_behind] == [3, False]
 
 
 def test_cancellation_that_commits_late_is_found(store, clock):

@@ -85,7 +85,7 @@ def scan_overdue(clock):
     storage = storage_for_client().storage
     services = _Drain(storage, None, limit=0, raise_failures=False, interrupt=False)._services
     clock.advance(60)
-    return OverdueScanner(services).scan(storage, clock.now())
+    return OverdueScanner(services).scan(clock.now())
 
 
 def test_queued_jobs_that_are_overdue_are_cancelled_together(clock, monkeypatch):

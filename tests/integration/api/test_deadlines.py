@@ -483,9 +483,7 @@ def test_job_does_not_succeed_once_its_children_were_cancelled(continues):
             if continues:
                 ctx.continue_as_new(is_first=False)
         conf.clock().advance(HOUR)
-        sweeper.scan(
-            storage_for_client().storage, conf.clock().now()
-        )  # It returns before the interrupt arrives.
+        sweeper.scan(conf.clock().now())  # It returns before the interrupt arrives.
 
     sweeper = overdue.OverdueScanner(make_drain()._services)
     handle = start(main, **OPTIONS)

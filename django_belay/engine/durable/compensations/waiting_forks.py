@@ -122,7 +122,7 @@ def iter_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:
     has_started = any(step.name in CLEANUP_STARTS for step in steps)
     ids, keys = [], list(find_current_keys(job.id, job.errors, steps)) if has_started else []
     if is_terminal(job.state):
-        ids = enqueue_cleanups(storage, job, steps, min_attempts=attempts, now=services.clock.now())
+        ids = enqueue_cleanups(storage, [(job, steps)], min_attempts=attempts, now=services.clock.now())
         latest = Cancellation.latest(job.id, job.errors)
         keys = [key for key in keys if key not in (latest.key, latest.abort_key)]
     for cleanup in (*map(storage.find_by_unique_key, keys), *(_find_job(job_run, pk) for pk in ids)):

@@ -36,7 +36,7 @@ class CartWorker(AccidentWorker):
     """
 
     installed, checks_replays, runs, sweeps = None, False, 0, True
-    fragile_writes = (*AccidentWorker.fragile_writes, "control", "write_signal")
+    fragile_writes = (*AccidentWorker.fragile_writes, "control", "write_signal", "put_marks")
     weak_places = ("before undo",)
     rates = {
         **AccidentWorker.rates,

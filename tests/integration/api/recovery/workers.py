@@ -34,7 +34,7 @@ class Worker(threading.Thread):
 
     #: Whether to replay each job that an attempt leaves unfinished.
     checks_replays = True
-    #: The operations besides ``put_step()`` before which it can pause or die.
+    #: The operations besides ``put_step()`` and ``put_steps()`` before which it can pause or die.
     fragile_writes = ("ack", "insert_jobs")
 
     #: The probability of each event at each point of a run. A worker picks one of the values.
@@ -150,6 +150,8 @@ class MortalStorage:
                 raise LeaseLost
             if name == "put_step":
                 self._worker.pause_or_die(f"before it records {args[1].name}")
+            elif name == "put_steps":
+                self._worker.pause_or_die(f"before it records {args[1][0].name}")
             elif name in self._worker.fragile_writes:
                 self._worker.pause_or_die(f"before {name}()")
             result = attribute(*args, **kwargs)
