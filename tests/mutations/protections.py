@@ -447,12 +447,11 @@ PROTECTIONS: Final = (
         storage="journal",
     ),
     Protection(
-        "stop model: a replaced call is not retried out of turn",
+        "a replaced call is not retried out of turn",
         "records/succession.py",
         "return is_call and job.started_at is None",
         "return False and job.started_at is None",
-        "tests/integration/api/test_recovery_model.py::test_work_is_stopped_as_a_whole[0]",
-        storage="journal",
+        "tests/integration/api/test_replaced_jobs.py::test_a_call_that_was_replaced_before_it_started_is_not_retried",
     ),
     Protection(
         "incident model: a failed cleanup job is kept",

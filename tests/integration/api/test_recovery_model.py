@@ -49,8 +49,8 @@ MERGE_ACCIDENT_SEEDS = (19, 55, 93, 107, 142)
 MERGE_INCIDENT_SEEDS = (1, 5, 10, 15, 39, 41, 97)
 #: Seed 11 crashes after a refund for an error that has no record.
 MERGE_HANDLER_SEEDS = (0, 11)
-#: On the journal, seed 0 retries a call that was replaced while it waited, seed 83 runs the cleanup jobs of two aborts, and
-#: seed 30 stops a tree that has a frozen job.
+#: On the journal, seed 0 has competing calls and undos that wait for a child, seed 83 runs the cleanup jobs of two aborts,
+#: and seed 30 stops a tree that has a frozen job.
 MERGE_STOP_SEEDS, RELEASE_STOP_SEEDS = (0, 83), (30,)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance, which
 #: ``replay()`` must then restore. Seed 26 saves a new instance in ``ctx.step()``.

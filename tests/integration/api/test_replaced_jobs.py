@@ -7,6 +7,7 @@ from django.core.management import call_command
 
 from django_belay import Unique, bulk, job
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.retry_reasons import SUPERSEDED_REASON
 from django_belay.testing import drain
 
 pytestmark = pytest.mark.django_db
@@ -53,6 +54,15 @@ def test_a_replaced_job_is_retried_by_its_id_with_a_warning(uploads, flags):
     old, new = uploads
     assert f"could overwrite the newer work of job {new.id}" in belay_jobs("retry", old.id, *flags)
     assert old.refresh().state == "ready"
+
+
+def test_a_call_that_was_replaced_before_it_started_is_not_retried():
+    upload.enqueue(is_slow=True)
+    drain()
+    waiting = upload.enqueue(is_slow=True)
+    upload.enqueue(is_slow=False)
+    drain()
+    assert waiting.retry().reason == SUPERSEDED_REASON
 
 
 def test_the_report_leads_to_the_newer_job(uploads):
