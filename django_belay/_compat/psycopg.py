@@ -13,6 +13,7 @@ from psycopg import abc, adapt, generators
 from psycopg.errors import TransactionTimeout, error_from_result
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
+from psycopg.waiting import Wait
 from psycopg_pool import ConnectionPool
 
 #: A function that sends one command through libpq, and optionally one that receives its result.
@@ -88,14 +89,19 @@ class BoundedConnection(psycopg.Connection[Any]):
         yield from generators.send(pgconn)
         results: list[PGresult] = []
         while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:
-            received = yield from generators.fetch_many(pgconn)
-            if not received:
+            # generators.fetch_many() would release the GIL four times as often, and each time may switch threads.
+            while pgconn.is_busy():
+                if (yield Wait.R):
+                    pgconn.consume_input()
+            if (result := pgconn.get_result()) is None:
                 raise psycopg.OperationalError("The connection was lost.")
-            results += received
-            if received[0].status == ExecStatus.FATAL_ERROR:
-                error = error_from_result(received[0], encoding=pgconn._encoding)
+            results.append(result)
+            if result.status == ExecStatus.FATAL_ERROR:
+                error = error_from_result(result, encoding=pgconn._encoding)
                 if isinstance(error, TransactionTimeout):
                     raise error  # The next read would only find the connection closed.
+            if result.status != ExecStatus.PIPELINE_SYNC:
+                pgconn.get_result()  # A null ends each command's results. It never blocks.
         pgconn.exit_pipeline_mode()
         return results[:-1]
 

@@ -43,7 +43,7 @@ from django_belay.engine.limits.debits import refund_unstarted
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import describe_outage, worker_log
-from django_belay.engine.worker.acks import AckWriter
+from django_belay.engine.worker.acks import DEFER_S, AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.held_slot_monitor import HeldSlotMonitor
 from django_belay.engine.worker.leases import LeaseTracker
@@ -55,8 +55,8 @@ from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
 
-# The longest wait for claimed jobs to start. There may be no thread for them.
-MAX_STARTS_S = 1.0
+# The longest wait for claimed jobs to start. It ends before the acks of the first ones need a write of their own.
+MAX_STARTS_S = 0.9 * DEFER_S
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
 # Step histories are prefetched if a claim contains at least this many resumed jobs.
@@ -141,7 +141,7 @@ class Producer:
             return
         self._end_outage()
         self._held_slots.free()
-        self._executor.wait_for_starts(self._cut_to_next_chunk(MAX_STARTS_S))
+        self._executor.wait_for_starts(MAX_STARTS_S)
         if not self.ahead.list_due():
             self._wait_after(round_)
 
@@ -441,17 +441,14 @@ class Producer:
 
     def _pause(self, seconds: float, *, completions: int) -> None:
         """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
-        remaining_s = self._cut_to_next_chunk(seconds)
+        chunk_due_s = self.chunks.seconds_until_due()
+        remaining_s = seconds if chunk_due_s is None else min(seconds, chunk_due_s)
         while remaining_s > ALIVE_INTERVAL_S:
             if self._sleep(ALIVE_INTERVAL_S, completions=completions):
                 return
             remaining_s -= ALIVE_INTERVAL_S
             self.report_alive()
         self._sleep(remaining_s, completions=completions)
-
-    def _cut_to_next_chunk(self, seconds: float) -> float:
-        chunk_due_s = self.chunks.seconds_until_due()
-        return seconds if chunk_due_s is None else min(seconds, chunk_due_s)
 
     def _sleep(self, seconds: float, *, completions: int) -> bool:
         """Wait for a notification or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""

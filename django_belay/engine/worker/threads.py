@@ -20,8 +20,8 @@ from django_belay.engine.run import Run
 AWAKE = 3
 #: The next claim is due when no more than this many jobs are unstarted.
 FEW = 1
-#: The time for which the awake threads are watched before others may join them.
-PATIENCE_S = 0.005
+#: Other threads join if no job has started for this long.
+PATIENCE_S = 0.008
 #: The least and the most cores that the process uses if its jobs are limited by the interpreter.
 BUSY_CORES = (0.5, 1.3)
 #: The longest that every job gets a thread before a few threads are tried again.
@@ -81,17 +81,19 @@ class Threads:
         self._is_held_back.wait()
         self._is_held_back.clear()
         while self._queued and (since := monotonic()) > self._open_until:
-            cpu_s = process_time()
-            sleep(PATIENCE_S)
+            cpu_s, started_at = process_time(), self._started_at
+            sleep(max(started_at + PATIENCE_S - since, PATIENCE_S / 2))
             cores = (process_time() - cpu_s) / (monotonic() - since)
             if not self._queued:
                 return
-            if self._started_at > since and BUSY_CORES[0] <= cores <= BUSY_CORES[1]:
-                self._open_s = max(self._open_s / 2, PATIENCE_S)
-            else:
+            if not BUSY_CORES[0] <= cores <= BUSY_CORES[1]:
                 self._open(self._open_s)
                 self._open_s = min(self._open_s * 2, MAX_OPEN_S)
-                self._wake_thread()
+            elif self._started_at == started_at:
+                self._open(PATIENCE_S)
+            else:
+                self._open_s = max(self._open_s / 2, PATIENCE_S)
+            self._wake_thread()
 
     def stop(self) -> None:
         """Make each thread exit as soon as it is idle."""
