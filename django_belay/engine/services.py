@@ -38,6 +38,9 @@ class WriteGate:
     def is_closed(self) -> bool:
         return self._is_closed
 
+    def is_in_use(self) -> bool:
+        return self._active_writes > 0
+
     def __enter__(self) -> None:
         with self._lock:
             if self._is_closed:

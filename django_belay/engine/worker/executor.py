@@ -50,8 +50,11 @@ class Executor:
         self._leases = leases
         self._slots = slots
         self._watchdog = watchdog
-        self._threads = Threads(self._execute, on_exit=partial(call_hook, services.hooks.thread_ended))
-        self.wait_for_starts = self._threads.wait_for_starts
+        self.threads = Threads(
+            self._execute,
+            is_writing=services.gate.is_in_use,
+            on_exit=partial(call_hook, services.hooks.thread_ended),
+        )
         self._threads_lock = threading.Lock()
         self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
@@ -74,7 +77,7 @@ class Executor:
             self._start_timeout(run)
             self.event_loop.add(run)
         else:
-            self._threads.add(run)
+            self.threads.add(run)
 
     def start_queued(self) -> None:
         """Start the queued runs and the threads that they need. If that fails, the next call tries again."""
@@ -83,7 +86,7 @@ class Executor:
                 try:  # First, so that a shortage of threads does not hold up async jobs.
                     self.event_loop.start_queued()
                 finally:
-                    self._threads.start(self._threads_needed())
+                    self.threads.start(self._threads_needed())
             except (RuntimeError, OSError) as error:  # A system limit was reached.
                 if not self._lacks_threads:
                     self._lacks_threads = True
@@ -153,12 +156,12 @@ class Executor:
 
     def stop_threads(self) -> None:
         """Make each thread exit as soon as it is idle."""
-        self._threads.stop()
+        self.threads.stop()
         self.event_loop.stop()
 
     def join(self, timeout_s: float) -> bool:
         """Wait for the threads and return whether they have all exited."""
-        return self._threads.join(timeout_s) and self.event_loop.join()
+        return self.threads.join(timeout_s) and self.event_loop.join()
 
     def _start_timeout(self, run: Run) -> None:
         if (timeout_s := run.definition.options.timeout) is not None:

@@ -141,7 +141,7 @@ class Producer:
             return
         self._end_outage()
         self._held_slots.free()
-        self._executor.wait_for_starts(MAX_STARTS_S)
+        self._executor.threads.wait_for_starts(MAX_STARTS_S)
         if not self.ahead.list_due():
             self._wait_after(round_)
 
@@ -264,7 +264,13 @@ class Producer:
         demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
         limited_demand = None if limited is None else self.planner.build_limited_demand(round_, limited)
 
-        acks = self._acks.take_deferred()
+        # Acks make a claim slower. If the process has nothing to do meanwhile, the ack writer sends them beside it.
+        is_awaited = limited is None and not round_.ahead and not self._executor.threads.is_busy()
+        acks = (
+            []
+            if is_awaited and self._services.storage.capabilities.parallel_writes
+            else self._acks.take_deferred()
+        )
         if limited is not None and self._acks.pending > len(acks):
             self.planner.limits_await_acks = True
 

@@ -2,7 +2,8 @@
 
 Only one thread runs Python at a time, and each switch between threads takes CPU time. Short jobs are therefore fastest
 if a few threads run them one after another. That holds while those threads keep starting jobs, and keep about one core
-busy. Otherwise the jobs wait, take long or compute without the GIL, and every claimed job gets a thread.
+busy. Otherwise the jobs wait, take long or compute without the GIL, and every claimed job gets a thread. So it does
+while jobs record steps, because concurrent steps share their writes.
 """
 
 from __future__ import annotations
@@ -38,8 +39,11 @@ class Threads:
     Only one idle thread is woken at a time, and it wakes the next. So one thread runs a burst of jobs that never wait.
     """
 
-    def __init__(self, execute: Callable[[Run], None], on_exit: Callable[[], None]) -> None:
+    def __init__(
+        self, execute: Callable[[Run], None], *, is_writing: Callable[[], bool], on_exit: Callable[[], None]
+    ) -> None:
         self._execute = execute
+        self._is_writing = is_writing
         self._on_exit = on_exit
         self._queued: deque[Run] = deque()
         self.add = self._queued.append
@@ -69,6 +73,10 @@ class Threads:
             thread.start()
             self._threads[thread] = wakeups
 
+    def is_busy(self) -> bool:
+        """Return whether several threads are running short jobs, so that more jobs could not run any sooner."""
+        return len(self._awake) > 1
+
     def wait_for_starts(self, timeout_s: float) -> None:
         """Wait until few runs are unstarted."""
         if len(self._queued) > FEW:
@@ -86,7 +94,7 @@ class Threads:
             cores = (process_time() - cpu_s) / (monotonic() - since)
             if not self._queued:
                 return
-            if not BUSY_CORES[0] <= cores <= BUSY_CORES[1]:
+            if self._is_writing() or not BUSY_CORES[0] <= cores <= BUSY_CORES[1]:
                 self._open(self._open_s)
                 self._open_s = min(self._open_s * 2, MAX_OPEN_S)
             elif self._started_at == started_at:

@@ -30,6 +30,7 @@ class Capabilities:
     transactional_enqueue: bool  # Whether inserts join the caller's database transaction.
     notifications: bool  # Whether listener() can return a listener.
     resolution: timedelta  # The precision to which stored timestamps are truncated.
+    parallel_writes: bool = False  # Whether concurrent writes run side by side, rather than in turn.
     shared_sweeps: bool = False  # Whether the backend implements SharedSweeps.
     jsonb_order: bool = False  # Whether it returns the keys of JSON objects in the order of jsonb.
 

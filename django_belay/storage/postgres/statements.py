@@ -91,8 +91,8 @@ def is_unprepared(name: str) -> bool:
 
 @cache
 def is_generic(name: str) -> bool:
-    """Return whether the statement hides parameters from the planner, and so is written for a generic plan."""
-    return "(SELECT %(" in statement(name) and not is_unprepared(name)
+    """Return whether a generic plan suits the statement: it hides its parameters from the planner, or has no table."""
+    return ("(SELECT %(" in statement(name) or "belay_" not in statement(name)) and not is_unprepared(name)
 
 
 @cache

@@ -93,6 +93,7 @@ class PostgresStore(
             transactional_enqueue=True,
             notifications=self._listen_params is not None,
             resolution=timedelta(microseconds=1),
+            parallel_writes=True,
             shared_sweeps=True,
             jsonb_order=True,
         )

@@ -104,6 +104,7 @@ class Worker:
         self.on_started: Callable[[Run], None] = lambda run: None
         self.on_finished: Callable[[Run], None] = lambda run: None
         self.successors = Successors(on_empty=self.slots.poke)
+        self.threads = self
         self._tasks: set[asyncio.Task[None]] = set()
         acks: Any = _Acks(self._write)
         self._runner = Runner(services, acks.submit)
@@ -185,6 +186,9 @@ class Worker:
 
     def wait_for_starts(self, timeout_s: float) -> None:
         pass
+
+    def is_busy(self) -> bool:
+        return False
 
     def active(self) -> list[Run]:
         return self.runs
