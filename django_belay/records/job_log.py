@@ -118,6 +118,8 @@ class Tail(NamedTuple):
 
 def trim(lines: Sequence[LogLine], max_bytes: int) -> Tail:
     """Return the lines that fit, but at least one. Replayed lines are dropped first, and then the oldest."""
+    if len(lines) == 1:
+        return Tail(tuple(lines))
     ranked = sorted(range(len(lines)), key=lambda index: (lines[index].message.is_replayed, -index))
     kept: list[int] = []
     size = 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 from django_belay._compat.cpython import LOGGERS, list_loggers
@@ -223,13 +223,18 @@ def _is_routine(record: logging.LogRecord) -> bool:
 def _build_message(record: logging.LogRecord, text: Text) -> LogMessage:
     step, is_replayed = _locate()
     return LogMessage(
-        level=clean_text(str(record.levelname), max_bytes=MAX_NAME_BYTES),
-        logger=clean_text(str(record.name), max_bytes=MAX_NAME_BYTES),
-        step=clean_text(step, max_bytes=MAX_NAME_BYTES, keep_end=True),
+        level=_clean_name(str(record.levelname)),
+        logger=_clean_name(str(record.name)),
+        step=step and clean_text(step, max_bytes=MAX_NAME_BYTES, keep_end=True),
         text=text.text,
         is_replayed=is_replayed,
         is_formatted=text.is_formatted,
     )
+
+
+@lru_cache
+def _clean_name(name: str) -> str:
+    return clean_text(name, max_bytes=MAX_NAME_BYTES)
 
 
 def _locate() -> tuple[str, bool]:

@@ -58,7 +58,7 @@ def render(
         for handler, filtered in _follow_queues(delivered or _apply_filters(record, handlers)):
             parts = original if filtered is record else _list_parts(filtered)
             output = _format(handler, filtered, trace=parts[1])
-            if not all(_contains(output, part) for part in parts):
+            if not all(part in output or _contains_escaped(output, part) for part in parts if part):
                 return Text(_shorten(_COLOR.sub("", output)), is_formatted=True)
             if parts != original:
                 return Text(_format_plainly(filtered))
@@ -90,10 +90,9 @@ def _writes_exceptions(handler: logging.Handler, record: logging.LogRecord) -> b
     return marker in repr(handler.format(probe))
 
 
-def _contains(output: str, part: str) -> bool:
-    """Return whether a handler wrote a text unchanged, or only escaped it for JSON."""
-    escaped = (json.dumps(part, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
-    return part in output or any(text in output for text in escaped)
+def _contains_escaped(output: str, part: str) -> bool:
+    """Return whether a handler wrote a text escaped for JSON."""
+    return any(json.dumps(part, ensure_ascii=is_ascii)[1:-1] in output for is_ascii in (True, False))
 
 
 def _apply_filters(record: logging.LogRecord, handlers: Sequence[logging.Handler]) -> list[Delivery]:

@@ -22,7 +22,7 @@ AWAKE = 3
 #: The next claim is due when no more than this many jobs are unstarted.
 FEW = 1
 #: Other threads join if no job has started for this long.
-PATIENCE_S = 0.008
+PATIENCE_S = 0.01
 #: The least and the most cores that the process uses if its jobs are limited by the interpreter.
 BUSY_CORES = (0.5, 1.3)
 #: The longest that every job gets a thread before a few threads are tried again.

@@ -34,6 +34,11 @@ def patient_threads(monkeypatch):
     monkeypatch.setattr(threads.Threads, "_open", lambda self, seconds: None)
 
 
+@pytest.fixture
+def busy_threads(monkeypatch):
+    monkeypatch.setattr(threads.Threads, "is_busy", lambda self: True)
+
+
 def spy(target, name):
     return mock.patch.object(target, name, wraps=getattr(target, name))
 
@@ -51,7 +56,9 @@ def drain(worker, count):
 
 @pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED], ids=["plain", "limited"])
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
-def test_acks_and_logs_are_written_with_the_next_claim(make_child, store, long_deferral, queues, is_async):
+def test_acks_and_logs_are_written_with_the_next_claim(
+    make_child, store, long_deferral, busy_threads, queues, is_async
+):
     def job(ctx):
         ctx.log.info("hello")
 
@@ -69,7 +76,17 @@ def test_acks_and_logs_are_written_with_the_next_claim(make_child, store, long_d
     assert read_logs(store, ids) == [[f"job {job_id}: hello"] for job_id in ids]
 
 
-def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral):
+def test_idle_process_sends_acks_beside_its_claims_as_one_group(
+    make_child, store, long_deferral, postgres_server
+):
+    with spy(store, "ack_and_claim") as claims, spy(store, "ack_group") as groups:
+        ids = drain(make_child(lambda ctx: ctx.log.info("hello"), queues=ONE_SLOT), 5)
+    assert not any(call.args[0] for call in claims.call_args_list)
+    assert [[ack.lease.job_id for ack in call.args[0]] for call in groups.call_args_list] == [ids]
+    assert read_logs(store, ids) == [[f"job {job_id}: hello"] for job_id in ids]
+
+
+def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral, busy_threads):
     with spy(store, "ack_and_claim") as claims:
         drain(make_child(lambda: "x" * acks.MAX_DEFERRED_BYTES, queues=ONE_SLOT), 3)
     assert not any(call.args[0] for call in claims.call_args_list)
@@ -85,7 +102,9 @@ def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral):
 )
 @pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED], ids=["plain", "limited"])
 @pytest.mark.merge
-def test_log_that_cannot_be_stored_holds_up_no_ack_or_claim(make_child, store, connection, obstacle, queues):
+def test_log_that_cannot_be_stored_holds_up_no_ack_or_claim(
+    make_child, store, connection, busy_threads, obstacle, queues
+):
     connection.execute(obstacle)
     try:
         ids = drain(make_child(lambda ctx: ctx.log.info("hello"), queues=queues), 3)
@@ -114,7 +133,7 @@ def test_ack_that_a_receiver_waits_for_is_not_deferred(make_child, long_deferral
 )
 @pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED])
 def test_failed_claim_loses_no_ack_or_attempt(
-    make_child, store, monkeypatch, long_deferral, error, commits, queues
+    make_child, store, monkeypatch, long_deferral, busy_threads, error, commits, queues
 ):
     ack_and_claim, failures, ran = store.ack_and_claim, [error("failed")], []
 
@@ -139,7 +158,7 @@ def test_jobs_of_one_claim_do_not_wait_for_each_other(make_child, monkeypatch, q
     assert len(passed) == 20
 
 
-def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, patient_threads):
+def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, long_deferral, patient_threads):
     running = Queue()
 
     def wait():
@@ -160,6 +179,7 @@ def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, patien
         10,
         10 - threads.AWAKE - threads.FEW,
     ]
+    assert len(claims.call_args.args[0]) == 10 - threads.AWAKE - threads.FEW  # The finished jobs' acks.
     worker.process.producer.set_paused(True)
     for may_finish in started:
         may_finish.set()

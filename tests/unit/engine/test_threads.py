@@ -24,7 +24,8 @@ class Process:
         monkeypatch.setattr(threads, "monotonic", self._read_clock)
         monkeypatch.setattr(threads, "process_time", lambda: self.cpu_s)
         monkeypatch.setattr(threads, "sleep", self._sleep)
-        self.threads = Threads(self._execute, on_exit=lambda: None)
+        self.is_writing = False
+        self.threads = Threads(self._execute, is_writing=lambda: self.is_writing, on_exit=lambda: None)
 
     def _read_clock(self):
         self.now += 1e-6
@@ -91,6 +92,14 @@ def test_every_job_gets_a_thread_if_the_jobs(process, cores, finished):
     process.expect_starts(SLOTS - AWAKE - finished)
 
 
+def test_every_job_gets_a_thread_while_steps_are_written(process):
+    process.claim(SLOTS)
+    running = process.expect_starts(AWAKE)
+    process.is_writing = True
+    process.watch(cores=0.9, finishing=running[:1])
+    process.expect_starts(SLOTS - AWAKE - 1)
+
+
 def test_idle_worker_starts_jobs_at_once_beside_long_ones(process):
     process.claim(AWAKE)
     process.expect_starts(AWAKE)
@@ -102,11 +111,11 @@ def test_idle_worker_starts_jobs_at_once_beside_long_ones(process):
 
 def test_jobs_that_keep_waiting_are_held_back_ever_more_rarely(process):
     for _ in range(2):
-        process.now += 1.5 * PATIENCE_S
+        process.now += 1.2 * PATIENCE_S
         process.claim(AWAKE + 1)
         process.expect_starts(AWAKE)
         process.watch(cores=0)
         process.expect_starts(1)
-    process.now += 1.5 * PATIENCE_S
+    process.now += 1.2 * PATIENCE_S
     process.claim(AWAKE + 1)
     process.expect_starts(AWAKE + 1)
