@@ -80,8 +80,8 @@ class Batch(Group):
         If ``job`` is a ``call_kind()``, its input provides the defaults for each of the inputs.
 
         Raises:
-            InvalidInput: An input is invalid. The inputs before it remain in the batch. None is added from an
-                iterator that is too long.
+            InvalidInput: An input is invalid. The inputs before it remain in the batch. If an iterator is
+                too long, the batch is left unchanged.
             InvalidWorkflow: The batch would have too many jobs.
         """
         start = len(self._rows)
@@ -95,7 +95,7 @@ class Batch(Group):
             for row in rows:
                 self._append(row, job.options)
         except InvalidInput as error:
-            if error.path == "inputs":
+            if error.path == "inputs":  # The iterator is too long.
                 del self._rows[start:]
             raise
 

@@ -373,11 +373,9 @@ class _Schedules:
 
     def describe(self, names: Sequence[str]) -> Sequence[Schedule]:
         storage, now, storable = _storage(), _now(), keep_storable(names)
-        last_slots, records, described = (
-            storage.last_cron_slots(storable),
-            storage.list_cron_records(storable),
-            [],
-        )
+        last_slots = storage.last_cron_slots(storable)
+        records = storage.list_cron_records(storable)
+        described = []
         for name in names:
             last_slot, (recorded_slot, last_run) = last_slots.get(name), records.get(name, (None, None))
             if last_slot is not None and (recorded_slot is None or recorded_slot < last_slot):

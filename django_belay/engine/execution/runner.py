@@ -249,14 +249,17 @@ class Runner:
             if run.definition.is_async:
                 # Outside the worker's event loop, as in a project's tests. ORM calls return to this thread.
                 return async_to_sync(self.call_async)(job_run)
-            if self._has_rules or not run.is_first or inherits_schedule(run.job):
-                apply_rules(job_run, self._services)
+            self._apply_rules(job_run)
             return self._call(job_run)
         finally:
             run.end()
             run.exit_if_forked()
             if job_run.debits:
                 job_run.debits.refund()
+
+    def _apply_rules(self, job_run: DurableRun) -> None:
+        if self._has_rules or not job_run.run.is_first or inherits_schedule(job_run.run.job):
+            apply_rules(job_run, self._services)
 
     def _call_function(self, job_run: DurableRun) -> Any:
         definition = job_run.run.definition
@@ -288,8 +291,7 @@ class Runner:
             return await start()
 
         try:
-            if self._has_rules or not run.is_first or inherits_schedule(run.job):
-                apply_rules(job_run, self._services)
+            self._apply_rules(job_run)
             if run.definition.uses_worker_loop:
                 return await call_sync(partial(self._call, job_run))
             return await call_async_job(call, self._services.options.middleware, get_context(job_run))

@@ -83,13 +83,15 @@ class _Configuration:
 
     Attributes:
         count: The number of loggers and placeholders.
+        is_stale: Whether a record has shown a change that ``is_current()`` would miss.
         plain: The loggers that only pass their records on. ``_store()`` finds a handler that is added to one.
         others: The other loggers, each with its ``propagate`` and its handlers.
         outputs: The project's handlers, each with its filters.
         placeholders: The placeholders by name. A new logger that replaces one leaves ``count`` the same.
     """
 
-    count: int = -1
+    count: int = 0
+    is_stale: bool = False
     plain: list[logging.Logger] = field(default_factory=list)
     others: list[tuple[logging.Logger, bool, list[logging.Handler]]] = field(default_factory=list)
     outputs: list[tuple[logging.Handler, list[Any]]] = field(default_factory=list)
@@ -106,10 +108,12 @@ class _Configuration:
         for handler, filters in self.outputs:
             if handler.filters != filters:
                 return False
-        return len(LOGGERS) == self.count and self.placeholders.items() <= LOGGERS.items()
+        return (
+            not self.is_stale and len(LOGGERS) == self.count and self.placeholders.items() <= LOGGERS.items()
+        )
 
 
-_installed = _Configuration()
+_installed = _Configuration(is_stale=True)
 
 
 def install() -> None:
@@ -188,7 +192,7 @@ def _store(record: logging.LogRecord) -> None:
             handlers = list(filter(_is_output, _list_handlers(logger)))
             unwatched = [handler for handler in handlers if not _has_filter(handler)]
             if unwatched or _is_stored_twice(logger):
-                _installed.count = -1  # install() must look at every logger again.
+                _installed.is_stale = True
             log.add(run, _build_message(record, render(record, handlers, delivered, unwatched)))
         finally:
             _thread.is_copying = False

@@ -8,7 +8,7 @@ a write. Each write replaces the job's whole tail, which makes it safe to repeat
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 from typing import Final, NamedTuple
@@ -20,9 +20,9 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.clock import Clock
 from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.telemetry import worker_log
-from django_belay.exceptions import BelayError
+from django_belay.exceptions import BelayError, Contended, StatementTimeout, Unavailable
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogLine, LogMessage, Tail, trim
-from django_belay.storage.base import Storage
+from django_belay.storage.base import Ack, Storage
 
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
 INTERVAL_S = 2.0
@@ -33,7 +33,7 @@ MAX_READ: Final = 32
 _NO_LINES: Final = Tail()
 
 
-class EncodedLog(NamedTuple):
+class _EncodedLog(NamedTuple):
     """A job's tail as it is stored, and its approximate size in bytes."""
 
     payload: JSON
@@ -74,12 +74,14 @@ class _Buffer:
 class LogWriter:
     """Keeps the logs of a process's runs, and writes those that are due when a thread calls ``run_once()``.
 
-    Attributes:
-        on_closed: Takes the logs of a run that has ended, before its acks are submitted. By default, it writes them.
+    With ``keeps_closed``, the log of a run that has ended waits here for its ack. Otherwise the run writes it.
     """
 
-    def __init__(self, storage: Storage, clock: Clock, keys: Sequence[Key] = ()) -> None:
-        self.on_closed: Callable[[Mapping[Lease, EncodedLog]], object] = self.write
+    def __init__(
+        self, storage: Storage, clock: Clock, keys: Sequence[Key] = (), *, keeps_closed: bool = False
+    ) -> None:
+        self._closed: dict[Lease, _EncodedLog] = {}
+        self._on_closed = self._closed.update if keeps_closed else self._write
         self._storage = storage
         self._clock = clock
         self._keys = keys
@@ -105,9 +107,44 @@ class LogWriter:
         if buffer := run.log_buffer:
             self._changed.pop(buffer, None)
             try:
-                self.on_closed(self._encode([buffer]))
+                self._on_closed(self._encode([buffer]))
             except Exception as error:
-                self.report(error)
+                self._report(error)
+
+    def measure(self, lease: Lease) -> int:
+        """Return the approximate bytes of the log that waits for a lease's ack."""
+        log = self._closed.get(lease) if self._closed else None
+        return log.size if log else 0
+
+    def get_closed(self, acks: Sequence[Ack]) -> dict[Lease, JSON]:
+        """Return the logs to store with these acks."""
+        return {lease: log.payload for lease, log in self._find_closed(acks).items()}
+
+    def write_closed(self, acks: Sequence[Ack]) -> set[int]:
+        """Store the logs of acks that no claim takes, and return the IDs of the jobs that are locked.
+
+        Only an outage is raised. After any other failure, the acks go without their logs.
+        """
+        logs = self._find_closed(acks)
+        locked: set[int] = set()
+        try:
+            locked = self._write(logs)
+        except Exception as error:
+            if isinstance(error, Unavailable) and not isinstance(error, Contended | StatementTimeout):
+                raise
+            self._report(error)
+        self.drop([lease for lease in logs if lease.job_id not in locked])
+        return locked
+
+    def drop(self, leases: Sequence[Lease]) -> None:
+        """Forget the logs of jobs whose acks have been written, or that have none."""
+        for lease in leases if self._closed else ():
+            self._closed.pop(lease, None)
+
+    def _find_closed(self, acks: Sequence[Ack]) -> dict[Lease, _EncodedLog]:
+        if not self._closed:
+            return {}
+        return {ack.lease: log for ack in acks if (log := self._closed.get(ack.lease))}
 
     def wake(self) -> None:
         self._woken.set()
@@ -128,13 +165,13 @@ class LogWriter:
             self._changed.pop(buffer, None)
             buffer.due_at = now + INTERVAL_S
         try:
-            locked = self.write(self._encode(due))
+            locked = self._write(self._encode(due))
             due = [buffer for buffer in due if any(lease.job_id in locked for lease in buffer.leases)]
         except Exception as error:
-            self.report(error)
+            self._report(error)
         self._changed.update(dict.fromkeys(due))
 
-    def write(self, logs: Mapping[Lease, EncodedLog]) -> set[int]:
+    def _write(self, logs: Mapping[Lease, _EncodedLog]) -> set[int]:
         """Store logs, and return the IDs of the jobs that were skipped because they are locked."""
         locked: set[int] = set()
         for leases in _split(logs):
@@ -143,13 +180,13 @@ class LogWriter:
             self._is_failing = False
         return locked
 
-    def report(self, error: Exception) -> None:
+    def _report(self, error: Exception) -> None:
         """Warn of the first of a series of failures. The exception's message could quote the lines."""
         if not self._is_failing:
             self._is_failing = True
             worker_log.warning("Could not store job logs (%s); some may be lost.", type(error).__name__)
 
-    def _encode(self, buffers: Sequence[_Buffer]) -> dict[Lease, EncodedLog]:
+    def _encode(self, buffers: Sequence[_Buffer]) -> dict[Lease, _EncodedLog]:
         self._read_earlier(buffers)
         logs = {}
         for buffer in buffers:
@@ -157,7 +194,7 @@ class LogWriter:
             for lease, tail in buffer.build_tails().items():
                 with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
                     payload = encrypt(dumps(tail.encode()), self._keys) if buffer.is_secret else tail.encode()
-                    logs[lease] = EncodedLog(payload, tail.size)
+                    logs[lease] = _EncodedLog(payload, tail.size)
                     size += logs[lease].size
             buffer.due_at = max(buffer.due_at, monotonic() + size / BYTES_PER_S)
         return logs
@@ -174,7 +211,7 @@ class LogWriter:
                 buffer.earlier.setdefault(job_id, Tail.decode(payload, self._keys))
 
 
-def _split(logs: Mapping[Lease, EncodedLog]) -> Iterator[list[Lease]]:
+def _split(logs: Mapping[Lease, _EncodedLog]) -> Iterator[list[Lease]]:
     """Yield the leases whose logs to send in each request."""
     batch: list[Lease] = []
     size = 0

@@ -101,7 +101,7 @@ class OverdueScanner:
         """Cancel the trees of marked jobs, and remove the mark of each that has ended or has a new deadline."""
         jobs = read_last_links(self._storage, ids)
         ending = {pk: job for pk, job in jobs.items() if _is_ending(job, self._now)}
-        # Any other is frozen, or whoever marked it is about to cancel it. If not, it is found again.
+        # Skip a job that is frozen, or that another sweeper has marked and is about to cancel. A later sweep finds it again.
         due = {
             pk: job
             for pk, job in ending.items()

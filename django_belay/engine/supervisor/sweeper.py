@@ -143,10 +143,8 @@ class Sweeper:
             return 0 if view is None else self._run_repairs(view, now, complete)
 
     def _run_repairs(self, storage: Storage, now: datetime, complete: bool) -> int:
-        cleanups, turn_s = (
-            CleanupScanner(storage, self._options.max_attempts),
-            math.inf if complete else TURN_S,
-        )
+        cleanups = CleanupScanner(storage, self._options.max_attempts)
+        turn_s = math.inf if complete else TURN_S
         repairs: dict[str, Callable[[], int]] = {
             "reconcile parent jobs": lambda: storage.resettle_parents(now=now),
             "reconcile signal waits": lambda: storage.resettle_signals(now=now),

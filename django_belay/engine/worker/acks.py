@@ -14,19 +14,19 @@ from datetime import datetime
 from itertools import zip_longest
 
 from django_belay.contract.backoff import ExponentialBackoff
-from django_belay.contract.job import JSON, Lease, LeaseKey
+from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Awaiting, Frozen, Outcome, Retried, Snoozed, Succeeded
 from django_belay.engine.clock import Clock
 from django_belay.engine.hooks import StoredOutcome
-from django_belay.engine.logs.log_writer import EncodedLog, LogWriter
+from django_belay.engine.logs.log_writer import LogWriter
 from django_belay.engine.outage import is_disk_full
 from django_belay.engine.telemetry import describe_outage, format_count, worker_log
-from django_belay.exceptions import Contended, StatementTimeout, Unavailable
+from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
-#: The longest that an ack waits for the next claim. Writing it takes part of the 25 ms that the manual allows.
+#: The longest that an ack waits for the next claim. With the write, an outcome is stored within about 25 ms.
 DEFER_S = 0.02
 #: An ack whose result and log are larger than this would delay a claim.
 MAX_DEFERRED_BYTES = 16_384
@@ -68,9 +68,7 @@ class AckWriter:
     ) -> None:
         self._storage = storage
         self._clock = clock
-        self._log_writer = logs
-        self._logs: dict[Lease, EncodedLog] = {}  # Those that must be stored with an ack, or before it.
-        logs.on_closed = self._logs.update
+        self.logs = logs
         self._retry_s = retry_s
         self._simplify = simplify
         self._on_done = on_done
@@ -104,8 +102,9 @@ class AckWriter:
                 self._deferred.append(ack)
                 if len(self._deferred) == 1:
                     now = time.monotonic()
-                    is_due_to_wake, self._write_at = self._write_at > now, now + DEFER_S
-                    if not is_due_to_wake:
+                    has_timer = self._write_at > now  # The writer thread then wakes up by itself.
+                    self._write_at = now + DEFER_S
+                    if not has_timer:
                         self.wake()
                 return
         self._inbox.append(ack)
@@ -113,8 +112,7 @@ class AckWriter:
 
     def _measure(self, ack: Ack) -> int:
         size = len(ack.outcome.result or b"") if type(ack.outcome) is Succeeded else 0
-        log = self._logs.get(ack.lease) if self._logs else None
-        return size + log.size if log else size
+        return size + self.logs.measure(ack.lease)
 
     def set_deferring(self, is_deferring: bool) -> None:
         """Start or stop keeping simple acks for up to ``DEFER_S``."""
@@ -127,30 +125,6 @@ class AckWriter:
         with self._unwritten_lock:
             acks, self._deferred = self._deferred, []
         return acks
-
-    def get_logs(self, acks: Sequence[Ack]) -> dict[Lease, JSON]:
-        """Return the logs to store with these acks."""
-        if not self._logs:
-            return {}
-        return {ack.lease: log.payload for ack in acks if (log := self._logs.get(ack.lease))}
-
-    def write_logs(self, acks: Sequence[Ack]) -> set[int]:
-        """Store the logs of acks that no claim takes, and return the IDs of the jobs that are locked.
-
-        Only an outage is raised. After any other failure, the acks go without their logs.
-        """
-        logs = {ack.lease: log for ack in acks if (log := self._logs.get(ack.lease))}
-        locked: set[int] = set()
-        try:
-            locked = self._log_writer.write(logs)
-        except Exception as error:
-            if isinstance(error, Unavailable) and not isinstance(error, Contended | StatementTimeout):
-                raise
-            self._log_writer.report(error)
-        for lease in logs:
-            if lease.job_id not in locked:
-                self._logs.pop(lease, None)
-        return locked
 
     def complete(self, acks: Sequence[Ack], results: Sequence[AckResult | None]) -> None:
         """Record the results of deferred acks, and queue those without a result for the writer thread."""
@@ -244,7 +218,7 @@ class AckWriter:
 
     def _send(self, entries: list[_Delayed]) -> None:
         try:
-            if self._logs and (locked := self.write_logs([entry.ack for entry in entries])):
+            if locked := self.logs.write_closed([entry.ack for entry in entries]):
                 self._delay(
                     [one for one in entries if one.ack.lease.job_id in locked], min_retry_s=MIN_RETRY_S
                 )
@@ -328,13 +302,8 @@ class AckWriter:
                     self._unwritten.pop(key := lease.key, None)
                     if dropped := self._awaited.pop(key, None):
                         dropped.set_result(None)
-            self.drop_logs(leases)
+            self.logs.drop(leases)
             self._on_done(leases)
-
-    def drop_logs(self, leases: Sequence[Lease]) -> None:
-        """Forget the logs of jobs whose acks have been written, or that have none."""
-        for lease in leases if self._logs else ():
-            self._logs.pop(lease, None)
 
     def _handle_rejection(self, entry: _Delayed, error: Exception) -> None:
         """Replace a rejected ack with a simpler failure ack, or drop it if none is left to try."""

@@ -212,7 +212,7 @@ class Executor:
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
             lost = [lease for lease in run.leases if lease.job_id not in acked]
-            self._acks.drop_logs(lost)
+            self._acks.logs.drop(lost)
             self._leases.release(lost)
         if has_successor:
             self._slots.pass_on()

@@ -96,7 +96,9 @@ class WorkerProcess:
         self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
         self.leases = LeaseTracker(self._send)
         self.watchdog.on_postponed = self.leases.extend
-        self._logs = LogWriter(services.storage, services.clock, services.options.encryption_keys)
+        self._logs = LogWriter(
+            services.storage, services.clock, services.options.encryption_keys, keeps_closed=True
+        )
         self.acks = AckWriter(
             services.storage,
             services.clock,
@@ -441,7 +443,7 @@ class WorkerProcess:
             self.leases.release(leases)
         if acks:
             with suppress(Unavailable):
-                self.acks.write_logs(acks)
+                self._logs.write_closed(acks)
             self._write_at_shutdown(storage.ack_group, acks, "store the outcome of")
 
     def _write_at_shutdown(self, write: Callable[..., object], items: Sequence[Any], action: str) -> bool:

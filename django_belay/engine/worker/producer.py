@@ -1,7 +1,7 @@
 """The claim loop, which fills a worker process's free slots with jobs (§6).
 
 The loop works in rounds. In each, ``Planner`` divides the free slots, and the loop claims and starts that many jobs. The
-same storage call writes the simple acks and the logs of the jobs that have finished.
+same storage call usually writes the simple acks and the logs of the jobs that have finished.
 
 A claim costs almost as much for one job as for ten, so the next round waits until few claimed jobs are unstarted. It
 then waits for the event that makes it worthwhile: a free slot if there is a backlog, and otherwise a notification or
@@ -260,15 +260,17 @@ class Producer:
     def _call_storage(
         self, round_: Round, unlimited: Sequence[str], limited: str | None, to_check: Sequence[str]
     ) -> Claimed:
-        """Send a claim, together with the deferred acks."""
+        """Send a claim, usually together with the deferred acks."""
         demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
         limited_demand = None if limited is None else self.planner.build_limited_demand(round_, limited)
 
-        # Acks make a claim slower. If the process has nothing to do meanwhile, the ack writer sends them beside it.
-        is_awaited = limited is None and not round_.ahead and not self._executor.threads.is_busy()
+        # Acks make a claim slower. If the threads are waiting for this claim, leave the acks to the ack writer.
+        is_waiting_for_jobs = (
+            limited is None and not round_.ahead and not self._executor.threads.is_saturated()
+        )
         acks = (
             []
-            if is_awaited and self._services.storage.capabilities.parallel_writes
+            if is_waiting_for_jobs and self._services.storage.capabilities.parallel_writes
             else self._acks.take_deferred()
         )
         if limited is not None and self._acks.pending > len(acks):
@@ -279,7 +281,7 @@ class Producer:
             ack_results, claimed = self._services.storage.ack_and_claim(
                 acks,
                 round_.identity,
-                logs=self._acks.get_logs(acks),
+                logs=self._acks.logs.get_closed(acks),
                 demands=demands,
                 limited=to_check,
                 limited_demand=limited_demand,

@@ -2,8 +2,8 @@
 
 Only one thread runs Python at a time, and each switch between threads takes CPU time. Short jobs are therefore fastest
 if a few threads run them one after another. That holds while those threads keep starting jobs, and keep about one core
-busy. Otherwise the jobs wait, take long or compute without the GIL, and every claimed job gets a thread. So it does
-while jobs record steps, because concurrent steps share their writes.
+busy. Otherwise the jobs wait, take long or compute without the GIL, and every claimed job gets a thread. Every job also
+gets one while steps are being recorded, because concurrent steps share their writes.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.run import Run
 
 #: The number of threads that run short jobs.
-AWAKE = 3
+AWAKE_THREADS = 3
 #: The next claim is due when no more than this many jobs are unstarted.
-FEW = 1
+MAX_UNSTARTED = 1
 #: Other threads join if no job has started for this long.
-PATIENCE_S = 0.01
+MAX_START_GAP_S = 0.01
 #: The least and the most cores that the process uses if its jobs are limited by the interpreter.
 BUSY_CORES = (0.5, 1.3)
 #: The longest that every job gets a thread before a few threads are tried again.
-MAX_OPEN_S = 0.5
+MAX_UNLIMITED_S = 0.5
 #: If no job has started for this long, the next ones get threads at once.
 QUIET_S = 0.02
 
@@ -52,8 +52,8 @@ class Threads:
         self._awake: set[_Wakeups] = set()
         self._is_waking = False
         self._started_at = 0.0  # When a run last started.
-        self._open_until = 0.0  # Until then, every run gets a thread.
-        self._open_s = PATIENCE_S
+        self._unlimited_until = 0.0  # Until then, every run gets a thread.
+        self._unlimited_s = MAX_START_GAP_S
         self._has_few = threading.Event()
         self._is_held_back = threading.Event()
         self._watcher = Loop("threads", self._watch, wake=self._is_held_back.set)
@@ -61,10 +61,10 @@ class Threads:
     def start(self, count: int) -> None:
         """Start the queued runs, with at least ``count`` threads. Raise ``RuntimeError`` if one can't be created."""
         if self._queued and monotonic() - self._started_at > QUIET_S:
-            self._open(PATIENCE_S)
+            self._lift_limit(MAX_START_GAP_S)
         self._wake_thread()
         while len(self._threads) < count:
-            if not self._watcher.is_alive and len(self._threads) >= AWAKE:
+            if not self._watcher.is_alive and len(self._threads) >= AWAKE_THREADS:
                 self._watcher.start()
             wakeups: _Wakeups = SimpleQueue()
             name = f"belay-job-{len(self._threads) + 1}"
@@ -73,34 +73,37 @@ class Threads:
             thread.start()
             self._threads[thread] = wakeups
 
-    def is_busy(self) -> bool:
-        """Return whether several threads are running short jobs, so that more jobs could not run any sooner."""
+    def is_saturated(self) -> bool:
+        """Return whether several threads are running short jobs, so that more jobs could not run any sooner.
+
+        This is false while every job gets a thread.
+        """
         return len(self._awake) > 1
 
     def wait_for_starts(self, timeout_s: float) -> None:
         """Wait until few runs are unstarted."""
-        if len(self._queued) > FEW:
+        if len(self._queued) > MAX_UNSTARTED:
             self._has_few.clear()
-            if len(self._queued) > FEW:
+            if len(self._queued) > MAX_UNSTARTED:
                 self._has_few.wait(timeout_s)
 
     def _watch(self) -> None:
         """Wait until a run has to wait for the awake threads, and give it another if they don't keep up."""
         self._is_held_back.wait()
         self._is_held_back.clear()
-        while self._queued and (since := monotonic()) > self._open_until:
+        while self._queued and (since := monotonic()) > self._unlimited_until:
             cpu_s, started_at = process_time(), self._started_at
-            sleep(max(started_at + PATIENCE_S - since, PATIENCE_S / 2))
+            sleep(max(started_at + MAX_START_GAP_S - since, MAX_START_GAP_S / 2))
             cores = (process_time() - cpu_s) / (monotonic() - since)
             if not self._queued:
                 return
             if self._is_writing() or not BUSY_CORES[0] <= cores <= BUSY_CORES[1]:
-                self._open(self._open_s)
-                self._open_s = min(self._open_s * 2, MAX_OPEN_S)
+                self._lift_limit(self._unlimited_s)
+                self._unlimited_s = min(self._unlimited_s * 2, MAX_UNLIMITED_S)
             elif self._started_at == started_at:
-                self._open(PATIENCE_S)
+                self._lift_limit(MAX_START_GAP_S)
             else:
-                self._open_s = max(self._open_s / 2, PATIENCE_S)
+                self._unlimited_s = max(self._unlimited_s / 2, MAX_START_GAP_S)
             self._wake_thread()
 
     def stop(self) -> None:
@@ -117,14 +120,14 @@ class Threads:
                 return False
         return True
 
-    def _open(self, seconds: float) -> None:
-        self._open_until = max(self._open_until, monotonic() + seconds)
+    def _lift_limit(self, seconds: float) -> None:
+        self._unlimited_until = max(self._unlimited_until, monotonic() + seconds)
         self._awake.clear()  # Their jobs may take hours.
 
     def _wake_thread(self) -> None:
         if self._is_waking or not self._queued:
             return
-        if len(self._awake) >= AWAKE:
+        if len(self._awake) >= AWAKE_THREADS:
             if not self._is_held_back.is_set():
                 self._is_held_back.set()
             return
@@ -157,9 +160,9 @@ class Threads:
         except IndexError:
             return False
         run.started_at = self._started_at = monotonic()
-        if self._started_at > self._open_until:
+        if self._started_at > self._unlimited_until:
             self._awake.add(wakeups)
-        if len(self._queued) <= FEW and not self._has_few.is_set():
+        if len(self._queued) <= MAX_UNSTARTED and not self._has_few.is_set():
             self._has_few.set()
         self._wake_thread()
         self._execute(run)

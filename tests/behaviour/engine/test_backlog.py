@@ -31,12 +31,12 @@ def long_deferral(monkeypatch):
 def patient_threads(monkeypatch):
     """Keep other threads from joining the awake ones, whatever the machine's speed."""
     monkeypatch.setattr(producer, "MAX_STARTS_S", DEADLINE_S)
-    monkeypatch.setattr(threads.Threads, "_open", lambda self, seconds: None)
+    monkeypatch.setattr(threads.Threads, "_lift_limit", lambda self, seconds: None)
 
 
 @pytest.fixture
 def busy_threads(monkeypatch):
-    monkeypatch.setattr(threads.Threads, "is_busy", lambda self: True)
+    monkeypatch.setattr(threads.Threads, "is_saturated", lambda self: True)
 
 
 def spy(target, name):
@@ -170,20 +170,22 @@ def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, long_d
         worker.add()
     with spy(store, "ack_and_claim") as claims:
         worker.start()
-        started = [running.get(timeout=DEADLINE_S) for _ in range(threads.AWAKE)]
-        for _ in range(10 - threads.AWAKE - threads.FEW):
+        started = [running.get(timeout=DEADLINE_S) for _ in range(threads.AWAKE_THREADS)]
+        for _ in range(10 - threads.AWAKE_THREADS - threads.MAX_UNSTARTED):
             started.pop(0).set()
             started.append(running.get(timeout=DEADLINE_S))
         eventually(lambda: claims.call_count == 2)
     assert [call.kwargs["demands"][0].take for call in claims.call_args_list] == [
         10,
-        10 - threads.AWAKE - threads.FEW,
+        10 - threads.AWAKE_THREADS - threads.MAX_UNSTARTED,
     ]
-    assert len(claims.call_args.args[0]) == 10 - threads.AWAKE - threads.FEW  # The finished jobs' acks.
+    assert (
+        len(claims.call_args.args[0]) == 10 - threads.AWAKE_THREADS - threads.MAX_UNSTARTED
+    )  # The finished jobs' acks.
     worker.process.producer.set_paused(True)
     for may_finish in started:
         may_finish.set()
-    for _ in range(10 - threads.AWAKE):
+    for _ in range(10 - threads.AWAKE_THREADS):
         running.get(timeout=DEADLINE_S).set()
 
 
@@ -195,12 +197,12 @@ def test_timeout_counts_from_the_start_of_a_job(make_child, patient_threads, mon
         may_finish.wait(DEADLINE_S)
 
     worker = make_child(wait, {"timeout": 600})
-    ids = [worker.add() for _ in range(threads.AWAKE + 1)]
+    ids = [worker.add() for _ in range(threads.AWAKE_THREADS + 1)]
     with spy(worker.process.watchdog, "add") as timeouts:
         worker.start()
-        for _ in range(threads.AWAKE):
+        for _ in range(threads.AWAKE_THREADS):
             running.get(timeout=DEADLINE_S)
-        assert timeouts.call_count == threads.AWAKE
+        assert timeouts.call_count == threads.AWAKE_THREADS
         released_at = time.monotonic()
         may_finish.set()
         last = running.get(timeout=DEADLINE_S)

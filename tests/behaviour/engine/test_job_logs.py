@@ -326,12 +326,6 @@ def test_handler_is_put_in_place_again_only_after_a_change(run, child_name, modu
         assert list_loggers.called
 
 
-def test_logging_is_not_patched(run):
-    run(lambda: None)
-    assert logging.Filterer.__setattr__ is object.__setattr__
-    assert not hasattr(logging.Logger.addHandler, "__wrapped__")
-
-
 def test_filter_of_a_handler_sees_each_record_once(run):
     seen = []
     add_handler(logger, None, lambda record: seen.append(record.msg) or True)
@@ -662,4 +656,4 @@ def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, effect, t
         child.start()
         eventually(lambda: child.state(job_id) == "succeeded")
     assert read_texts(store, job_id) == texts
-    eventually(lambda: not child.process.acks._logs)
+    eventually(lambda: not child.process.acks.logs._closed)

@@ -55,7 +55,7 @@ class _Acks:
     pending = 0
 
     def __init__(self, write: Callable[[Ack], None]) -> None:
-        self.put = write
+        self.put, self.logs = write, self
 
     def submit(self, acks: Sequence[Ack], wait: bool) -> list[None]:
         for ack in acks:
@@ -65,13 +65,10 @@ class _Acks:
     def take_deferred(self) -> list[Ack]:
         return []
 
-    def get_logs(self, acks: Sequence[Ack]) -> None:
-        return None
-
     def _ignore(self, *arguments: object) -> None:
         pass
 
-    complete = forget = set_deferring = _ignore
+    complete = get_closed = forget = set_deferring = _ignore
 
 
 class _BlockingCalls:
@@ -187,7 +184,7 @@ class Worker:
     def wait_for_starts(self, timeout_s: float) -> None:
         pass
 
-    def is_busy(self) -> bool:
+    def is_saturated(self) -> bool:
         return False
 
     def active(self) -> list[Run]:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_belay.engine.worker import threads
-from django_belay.engine.worker.threads import AWAKE, PATIENCE_S, Threads
+from django_belay.engine.worker.threads import AWAKE_THREADS, MAX_START_GAP_S, Threads
 
 DEADLINE_S = 20
 SLOTS = 10
@@ -56,8 +56,8 @@ class Process:
         for run in finishing:
             run.may_finish.set()
         started = self.expect_starts(len(finishing))
-        self.now += PATIENCE_S
-        self.cpu_s += cores * PATIENCE_S
+        self.now += MAX_START_GAP_S
+        self.cpu_s += cores * MAX_START_GAP_S
         has_passed.set()
         return started
 
@@ -75,8 +75,8 @@ def process(monkeypatch):
 
 def test_few_threads_run_jobs_that_keep_one_core_busy(process):
     process.claim(SLOTS)
-    running = process.expect_starts(AWAKE)
-    for _ in range(SLOTS - AWAKE):
+    running = process.expect_starts(AWAKE_THREADS)
+    for _ in range(SLOTS - AWAKE_THREADS):
         running += process.watch(cores=0.9, finishing=[running.pop(0)])
 
 
@@ -87,35 +87,35 @@ def test_few_threads_run_jobs_that_keep_one_core_busy(process):
 )
 def test_every_job_gets_a_thread_if_the_jobs(process, cores, finished):
     process.claim(SLOTS)
-    running = process.expect_starts(AWAKE)
+    running = process.expect_starts(AWAKE_THREADS)
     process.watch(cores=cores, finishing=running[:finished])
-    process.expect_starts(SLOTS - AWAKE - finished)
+    process.expect_starts(SLOTS - AWAKE_THREADS - finished)
 
 
 def test_every_job_gets_a_thread_while_steps_are_written(process):
     process.claim(SLOTS)
-    running = process.expect_starts(AWAKE)
+    running = process.expect_starts(AWAKE_THREADS)
     process.is_writing = True
     process.watch(cores=0.9, finishing=running[:1])
-    process.expect_starts(SLOTS - AWAKE - 1)
+    process.expect_starts(SLOTS - AWAKE_THREADS - 1)
 
 
 def test_idle_worker_starts_jobs_at_once_beside_long_ones(process):
-    process.claim(AWAKE)
-    process.expect_starts(AWAKE)
+    process.claim(AWAKE_THREADS)
+    process.expect_starts(AWAKE_THREADS)
     process.now += 1
-    process.claim(SLOTS - AWAKE)
-    process.expect_starts(SLOTS - AWAKE)
+    process.claim(SLOTS - AWAKE_THREADS)
+    process.expect_starts(SLOTS - AWAKE_THREADS)
     assert process.watches.empty()
 
 
 def test_jobs_that_keep_waiting_are_held_back_ever_more_rarely(process):
     for _ in range(2):
-        process.now += 1.2 * PATIENCE_S
-        process.claim(AWAKE + 1)
-        process.expect_starts(AWAKE)
+        process.now += 1.2 * MAX_START_GAP_S
+        process.claim(AWAKE_THREADS + 1)
+        process.expect_starts(AWAKE_THREADS)
         process.watch(cores=0)
         process.expect_starts(1)
-    process.now += 1.2 * PATIENCE_S
-    process.claim(AWAKE + 1)
-    process.expect_starts(AWAKE + 1)
+    process.now += 1.2 * MAX_START_GAP_S
+    process.claim(AWAKE_THREADS + 1)
+    process.expect_starts(AWAKE_THREADS + 1)
