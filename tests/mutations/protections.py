@@ -31,7 +31,7 @@ _SQL: Final = "storage/postgres/sql"
 PROTECTIONS: Final = (
     Protection(
         "attempt fence (§7)",
-        f"{_SQL}/changes/apply_changes.sql",
+        f"{_SQL}/changes/_write_changes.sql",
         "j.id = a.id AND j.attempt = a.attempt AND",
         "j.id = a.id AND",
         "tests/behaviour/storage/test_ack.py::test_ack_with_wrong_attempt_is_stale",
