@@ -154,7 +154,7 @@ class JobFunction(Generic[P, R_co]):
         and error messages include the index of the input.
         """
         now = conf.clock().now()
-        return EnqueueReport(insert_many(list(self._builder(now).make_many(inputs)), now))
+        return EnqueueReport(insert_many(self._builder(now).make_all(inputs), now))
 
     @overload
     def enqueue_on_commit(

@@ -20,7 +20,7 @@ from django_belay._api.boundary import find_running_job, running, writes
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_size import to_bounded_jsonb
-from django_belay.contract.refusals import recurring
+from django_belay.contract.refusals import limit_inputs, recurring
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_cancellations
 from django_belay.engine.caller.threads import find_owner
@@ -62,15 +62,6 @@ def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
             InvalidInput(f"must be a dictionary of job arguments, got {type(value).__name__}.", path=path)
         )
     return value
-
-
-def limit_inputs[T](inputs: Iterable[T]) -> Iterable[T]:
-    """Return the inputs of a call that enqueues many jobs. Reading too many from an iterator raises ``InvalidInput``."""
-    if isinstance(inputs, Sized):
-        return inputs
-    from django_belay.inputs.iterators import read_inputs
-
-    return read_inputs(inputs)
 
 
 def build_foreign_job(
@@ -124,6 +115,14 @@ class JobBuilder:
                 value, data, path=path, copy=copy, zones=self._codec.find_zones(args, kwargs)
             )
         return self._rows.make(value, data, path=path, copy=copy)
+
+    def make_all(self, inputs: Iterable[Mapping[str, Any]]) -> list[NewJob]:
+        """Return the rows of all the inputs, or raise. An endless iterator is refused early if that changes no row."""
+        if isinstance(inputs, Sized) or self._rows.may_call_project:
+            return list(self.make_many(inputs))
+        from django_belay.inputs.iterators import read_ahead
+
+        return list(self.make_many(read_ahead(limit_inputs(inputs))))
 
     def make_many(self, inputs: Iterable[Mapping[str, Any]]) -> Iterator[NewJob]:
         for index, kwargs in enumerate(limit_inputs(inputs)):

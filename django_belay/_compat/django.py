@@ -249,6 +249,16 @@ def list_execute_wrappers(connection: Any) -> list[Callable[..., Any]]:
     return list(connection.execute_wrappers)
 
 
+@contextmanager
+def temporary_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like ``execute_wrapper()``, which would remove the last wrapper, even one that was installed in the block."""
+    connection.execute_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        connection.execute_wrappers.remove(wrapper)
+
+
 def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
     """Install an execute wrapper permanently, unless it is installed."""
     if wrapper not in connection.execute_wrappers:

@@ -6,9 +6,11 @@ deployment may fix.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sized
+from itertools import islice
 from typing import Final
 
-from django_belay.exceptions import PayloadTooLarge
+from django_belay.exceptions import InvalidInput, PayloadTooLarge
 
 #: The most inputs that one call reads from an iterator, and the most members of a workflow or batch.
 MAX_JOBS: Final = 1_000_000
@@ -24,3 +26,15 @@ def recurring[E: BaseException](error: E) -> E:
 
 def is_recurring(error: BaseException) -> bool:
     return isinstance(error, PayloadTooLarge) or _RECURS in vars(error)
+
+
+def limit_inputs[T](inputs: Iterable[T]) -> Iterable[T]:
+    """Return the inputs of a call that enqueues many jobs. Reading too many from an iterator raises ``InvalidInput``."""
+    return inputs if isinstance(inputs, Sized) else _read_inputs(iter(inputs))
+
+
+def _read_inputs[T](inputs: Iterator[T]) -> Iterator[T]:
+    yield from islice(inputs, MAX_JOBS)
+    for _ in inputs:
+        problem = f"the iterator has more than {MAX_JOBS:,} items; split it with itertools.batched()"
+        raise recurring(InvalidInput(problem, path="inputs"))

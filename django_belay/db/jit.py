@@ -6,25 +6,28 @@ The statements that set ``jit`` bypass Django's cursor, so they don't affect que
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
-from django_belay._compat.django import list_execute_wrappers
+from django_belay._compat.django import list_execute_wrappers, temporary_execute_wrapper
 from django_belay.storage.postgres.statements import statement
 
 
-def without_jit(connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
+@contextmanager
+def without_jit(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Turn the compiler off for each query of a ``belay_*`` table in a block.
 
     This is the innermost execute wrapper, so a transaction that another wrapper begins comes first.
     """
     if _execute in list_execute_wrappers(connection):
-        return nullcontext()
-    return connection.execute_wrapper(_execute)
+        yield
+        return
+    with temporary_execute_wrapper(connection, _execute):
+        yield
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:

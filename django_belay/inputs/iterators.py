@@ -14,9 +14,6 @@ from enum import Enum
 from typing import Any, Final
 from uuid import UUID
 
-from django_belay.contract import refusals
-from django_belay.exceptions import InvalidInput
-
 #: The first inputs are not read ahead, so that a mistake in all of them is reported at once.
 READ_AHEAD_FROM: Final = 1_000
 
@@ -29,27 +26,19 @@ class _NotPlain(Exception):
     pass
 
 
-def read_inputs[T](inputs: Iterable[T]) -> Iterator[T]:
-    """Yield the inputs as they were when the iterator yielded them. Raise ``InvalidInput`` if there are too many."""
+def read_ahead[T](inputs: Iterable[T]) -> Iterator[T]:
+    """Yield the inputs as they were when the iterator yielded them. Its error may precede its earlier inputs."""
     ahead: list[T] = []
-    try:
-        for index, input in enumerate(inputs):
-            if index == refusals.MAX_JOBS:
-                ahead.clear()
-                problem = f"the iterator has more than {index:,} items; split it with itertools.batched()"
-                raise refusals.recurring(InvalidInput(problem, path="inputs"))
-            if index >= READ_AHEAD_FROM:
-                try:
-                    ahead.append(_copy(input))
-                    continue
-                except _NotPlain, RecursionError:
-                    pass
-            yield from ahead
-            ahead.clear()
-            yield input
-    except Exception:
-        yield from ahead  # A batch keeps the inputs that precede the iterator's own error.
-        raise
+    for index, input in enumerate(inputs):
+        if index >= READ_AHEAD_FROM:
+            try:
+                ahead.append(_copy(input))
+                continue
+            except _NotPlain, RecursionError:
+                pass
+        yield from ahead
+        ahead.clear()
+        yield input
     yield from ahead
 
 

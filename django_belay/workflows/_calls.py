@@ -11,6 +11,7 @@ from django_belay._api import enqueue
 from django_belay._api.options import OF_THE_ROW, RowOptions, merge_options
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, NewJob
+from django_belay.contract.refusals import limit_inputs
 from django_belay.contract.validation import check_name
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
@@ -106,7 +107,7 @@ def call_kind(
 
 def foreign_rows(call: ForeignCall, inputs: Iterable[Mapping[str, JSON]], now: datetime) -> Iterator[NewJob]:
     """Yield a row for each input, using the call's own input as the defaults."""
-    for index, arguments in enumerate(enqueue.limit_inputs(inputs)):
+    for index, arguments in enumerate(limit_inputs(inputs)):
         path = f"inputs[{index}]"
         value = {**call.input, **enqueue.check_mapping(arguments, path)}
         yield replace(call, input=value).row(now, path=path)

@@ -247,6 +247,11 @@ class RowBuilder:
         if not self._is_plain:
             self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
 
+    @property
+    def may_call_project(self) -> bool:
+        """Whether ``make()`` may call a function for a key or a tag, which can read state such as the active language."""
+        return not self._is_plain or self._tagger is not None
+
     def make(
         self,
         value: dict[str, Any],

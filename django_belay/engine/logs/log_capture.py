@@ -7,7 +7,9 @@ project's own handlers, whose filters and formatters decide its text: see ``log_
 from __future__ import annotations
 
 import logging
+import math
 import threading
+import time
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from typing import Any, Final
@@ -62,11 +64,16 @@ HANDLER: Final = JobLogHandler()
 
 
 class _RecordingFilter(logging.Filter):
-    """The last filter of a project's handler. It notes what the others let through, so that they need not run twice."""
+    """The last filter of a project's handler. It notes what the others let through, so that they need not run twice.
+
+    Attributes:
+        added_at: The time from which the handler has had it.
+    """
 
     def __init__(self, handler: logging.Handler) -> None:
         super().__init__()
         self._handler = handler
+        self.added_at = math.inf
 
     def filter(self, record: logging.LogRecord) -> bool:
         if is_capturing() and not _thread.is_copying:
@@ -142,14 +149,16 @@ def _configure() -> _Configuration:
         for handler in filter(_is_output, others):
             if not _has_filter(handler):
                 kept = [one for one in handler.filters if not isinstance(one, _RecordingFilter)]
-                handler.filters = [*kept, _RecordingFilter(handler)]
+                added = _RecordingFilter(handler)
+                handler.filters = [*kept, added]
+                added.added_at = time.time()
             found.outputs.append((handler, list(handler.filters)))
     return found
 
 
-def _has_filter(handler: logging.Handler) -> bool:
-    filters = handler.filters
-    return bool(filters) and isinstance(filters[-1], _RecordingFilter)
+def _has_filter(handler: logging.Handler, since: float = math.inf) -> bool:
+    last = handler.filters[-1] if handler.filters else None
+    return isinstance(last, _RecordingFilter) and last.added_at <= since
 
 
 def is_capturing() -> bool:
@@ -190,7 +199,8 @@ def _store(record: logging.LogRecord) -> None:
         try:
             _thread.is_copying = True
             handlers = list(filter(_is_output, _list_handlers(logger)))
-            unwatched = [handler for handler in handlers if not _has_filter(handler)]
+            # Another thread may have added the filter after the handler wrote this record.
+            unwatched = [handler for handler in handlers if not _has_filter(handler, record.created)]
             if unwatched or _is_stored_twice(logger):
                 _installed.is_stale = True
             log.add(run, _build_message(record, render(record, handlers, delivered, unwatched)))

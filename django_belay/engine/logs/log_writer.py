@@ -7,6 +7,7 @@ a write. Each write replaces the job's whole tail, which makes it safe to repeat
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +28,8 @@ from django_belay.storage.base import Ack, Storage
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
 INTERVAL_S = 2.0
 BYTES_PER_S: Final = 6_500
+#: The longest that a finished run's log waits for a lock or for its earlier write. Its ack then goes without it.
+MAX_WAIT_S = 5.0
 MAX_BATCH_BYTES: Final = 262_144
 #: The number of tails in one read.
 MAX_READ: Final = 32
@@ -34,10 +37,11 @@ _NO_LINES: Final = Tail()
 
 
 class _EncodedLog(NamedTuple):
-    """A job's tail as it is stored, and its approximate size in bytes."""
+    """A job's tail as it is stored, its approximate size in bytes, and the monotonic time at which it was encoded."""
 
     payload: JSON
     size: int
+    encoded_at: float
 
 
 class _Buffer:
@@ -46,9 +50,10 @@ class _Buffer:
     Attributes:
         earlier: The tail that earlier runs left, by job ID, once it is known.
         due_at: The monotonic time of the next write, unless the run finishes first.
+        written: Exists once such a write has begun, and is set when the latest one has ended.
     """
 
-    __slots__ = ("due_at", "earlier", "is_secret", "leases", "lines")
+    __slots__ = ("due_at", "earlier", "is_closed", "is_secret", "leases", "lines", "written")
 
     def __init__(self, run: Run) -> None:
         members = run.members if type(run) is ChunkRun else [run]
@@ -57,6 +62,8 @@ class _Buffer:
         self.due_at = run.started_at + INTERVAL_S
         self.is_secret = has_secrets(run.job, run.definition)
         self.lines: list[LogLine] = []
+        self.written: threading.Event | None = None
+        self.is_closed = False
 
     def build_tails(self) -> dict[Lease, Tail]:
         """Return the tail of each job to which this run has added something."""
@@ -101,11 +108,17 @@ class LogWriter:
 
     def may_block(self, run: Run) -> bool:
         buffer = run.log_buffer
-        return buffer is not None and (buffer.is_secret or not run.is_first)
+        if buffer is None:
+            return False
+        is_long = monotonic() - run.started_at > INTERVAL_S / 2  # Its log may be being written by then.
+        return buffer.is_secret or is_long or not run.is_first
 
     def close(self, run: Run) -> None:
         if buffer := run.log_buffer:
+            buffer.is_closed = True
             self._changed.pop(buffer, None)
+            if buffer.written:  # An earlier tail must not be stored after the last one.
+                buffer.written.wait(MAX_WAIT_S)
             try:
                 self._on_closed(self._encode([buffer]))
             except Exception as error:
@@ -121,16 +134,21 @@ class LogWriter:
         return {lease: log.payload for lease, log in self._find_closed(acks).items()}
 
     def write_closed(self, acks: Sequence[Ack]) -> set[int]:
-        """Store the logs of acks that no claim takes, and return the IDs of the jobs that are locked.
+        """Store the logs of acks that no claim takes, and return the IDs of the jobs whose logs met a lock.
 
-        Only an outage is raised. After any other failure, the acks go without their logs.
+        Only an outage is raised. After any other failure, or ``MAX_WAIT_S`` of locks, the acks go without their logs.
         """
         logs = self._find_closed(acks)
         locked: set[int] = set()
         try:
             locked = self._write(logs)
+        except Contended as error:
+            since = math.inf if self._is_failing else monotonic() - MAX_WAIT_S
+            locked = {lease.job_id for lease, log in logs.items() if log.encoded_at > since}
+            if len(locked) < len(logs):
+                self._report(error)
         except Exception as error:
-            if isinstance(error, Unavailable) and not isinstance(error, Contended | StatementTimeout):
+            if isinstance(error, Unavailable) and not isinstance(error, StatementTimeout):
                 raise
             self._report(error)
         self.drop([lease for lease in logs if lease.job_id not in locked])
@@ -161,14 +179,20 @@ class LogWriter:
         self._woken.clear()
         now = monotonic()
         due = [buffer for buffer in self._changed.copy() if buffer.due_at <= now]
+        written = threading.Event()
         for buffer in due:
             self._changed.pop(buffer, None)
-            buffer.due_at = now + INTERVAL_S
+            buffer.due_at, buffer.written = now + INTERVAL_S, written
+        due = [buffer for buffer in due if not buffer.is_closed]  # close() does these two in the other order.
         try:
             locked = self._write(self._encode(due))
             due = [buffer for buffer in due if any(lease.job_id in locked for lease in buffer.leases)]
+        except Contended:
+            pass
         except Exception as error:
             self._report(error)
+        finally:
+            written.set()
         self._changed.update(dict.fromkeys(due))
 
     def _write(self, logs: Mapping[Lease, _EncodedLog]) -> set[int]:
@@ -194,7 +218,7 @@ class LogWriter:
             for lease, tail in buffer.build_tails().items():
                 with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
                     payload = encrypt(dumps(tail.encode()), self._keys) if buffer.is_secret else tail.encode()
-                    logs[lease] = _EncodedLog(payload, tail.size)
+                    logs[lease] = _EncodedLog(payload, tail.size, monotonic())
                     size += logs[lease].size
             buffer.due_at = max(buffer.due_at, monotonic() + size / BYTES_PER_S)
         return logs
@@ -205,9 +229,9 @@ class LogWriter:
         ]
         for start in range(0, len(unread), MAX_READ):
             batch = unread[start : start + MAX_READ]
-            payloads = self._storage.get_logs([job_id for _, job_id in batch])
+            payloads = self._storage.get_logs([job_id for _, job_id in batch], wait_s=MAX_WAIT_S)
             for (buffer, job_id), payload in zip(batch, payloads, strict=True):
-                # Another thread may have read the tail and then added this run's lines to the stored one.
+                # A write that close() has given up on may have added this run's lines to the stored tail.
                 buffer.earlier.setdefault(job_id, Tail.decode(payload, self._keys))
 
 

@@ -18,7 +18,7 @@ from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Awaiting, Frozen, Outcome, Retried, Snoozed, Succeeded
 from django_belay.engine.clock import Clock
 from django_belay.engine.hooks import StoredOutcome
-from django_belay.engine.logs.log_writer import LogWriter
+from django_belay.engine.logs.log_writer import MAX_WAIT_S, LogWriter
 from django_belay.engine.outage import is_disk_full
 from django_belay.engine.telemetry import describe_outage, format_count, worker_log
 from django_belay.exceptions import Contended, Unavailable
@@ -32,6 +32,8 @@ DEFER_S = 0.02
 MAX_DEFERRED_BYTES = 16_384
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 MIN_RETRY_S = 5.0
+#: The same for an ack whose log is waiting for a lock. It must outlast that wait and the pause that follows.
+LOG_RETRY_S = 3 * MAX_WAIT_S
 
 
 @dataclass(slots=True)
@@ -220,7 +222,7 @@ class AckWriter:
         try:
             if locked := self.logs.write_closed([entry.ack for entry in entries]):
                 self._delay(
-                    [one for one in entries if one.ack.lease.job_id in locked], min_retry_s=MIN_RETRY_S
+                    [one for one in entries if one.ack.lease.job_id in locked], min_retry_s=LOG_RETRY_S
                 )
                 self._retry_at = time.monotonic() + self._contention_backoff.next_s()
                 entries = [one for one in entries if one.ack.lease.job_id not in locked]

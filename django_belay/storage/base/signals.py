@@ -56,8 +56,8 @@ class SignalStorage(Protocol):
         """Replace a running job's published value. Do nothing and return false if the lease is lost."""
 
     @read()
-    def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
-        """Return the log of each job, or ``None`` for a job that has none."""
+    def get_logs(self, job_ids: Sequence[int], *, wait_s: float | None = None) -> list[JSON]:
+        """Return the log of each job, or ``None`` for a job that has none. ``wait_s`` limits a wait for a lock."""
 
     @write(repeatable=True)
     def put_logs(self, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime) -> list[int]:

@@ -21,11 +21,11 @@ from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text, json_texts
-from django_belay.storage.postgres.session import Reply, Run, Session, Transaction, atomically
+from django_belay.storage.postgres.session import Params, Reply, Rows, Run, Session, Transaction, atomically
 from django_belay.storage.postgres.waits import find_present_signals
 
 # The longest that a write of logs waits for a lock. Acks may be waiting for it.
-LOG_WAIT_MS = 100
+LOG_WAIT_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +95,10 @@ class SignalMixin(PinMixin):
         params = {**holder_params(lease), "payload": json_text(payload)}
         return bool(self.session.run("put_state", {**params, "now": now}))
 
-    def get_logs(self, job_ids: Sequence[int]) -> list[JSON]:
+    def get_logs(self, job_ids: Sequence[int], *, wait_s: float | None = None) -> list[JSON]:
         scopes = [names.job_scope(job_id) for job_id in job_ids]
-        payloads: dict[str, JSON] = dict(
-            self.session.run("find_payloads", {"scopes": scopes, "name": LOG_SIGNAL})
-        )
+        params = {"scopes": scopes, "name": LOG_SIGNAL}
+        payloads: dict[str, JSON] = dict(_run_within(self.session, "find_payloads", params, wait_s))
         return [payloads.get(scope) for scope in scopes]
 
     def put_logs(self, leases: Sequence[Lease], payloads: Sequence[JSON], *, now: datetime) -> list[int]:
@@ -109,14 +108,7 @@ class SignalMixin(PinMixin):
             "payloads": json_texts(payloads),
             "now": now,
         }
-        # Inside a caller's transaction, the lock timeout would remain in effect after this call.
-        timeouts = timeout_params(None if self.session.is_joined() else LOG_WAIT_MS)
-
-        def operation(transaction: Transaction) -> Reply:
-            transaction.send("set_timeouts", timeouts)
-            return transaction.send("put_logs", params)
-
-        return [job_id for (job_id,) in atomically(self.session, operation, retry_lock_timeout=False)()]
+        return [job_id for (job_id,) in _run_within(self.session, "put_logs", params, LOG_WAIT_S)]
 
     def clear_signal(self, scope: str, name: str) -> bool:
         return (scope,) in self.session.run("clear_signal", {"scope": scope, "name": name})
@@ -219,3 +211,15 @@ def _wake_params(scope: str, name: str, now: datetime) -> dict[str, Any]:
 def notify_woken(run: Run, woken: Sequence[tuple[Any, ...]], *, poke: PokePolicy, now: datetime) -> list[int]:
     notify.send(run, poke=poke, queues={queue for _, queue in woken}, now=now)
     return sorted(job_id for job_id, _ in woken)
+
+
+def _run_within(session: Session, name: str, params: Params, wait_s: float | None) -> Rows:
+    """Run a statement, and raise ``Contended`` if it waits for a lock for longer than ``wait_s``."""
+    if wait_s is None or session.is_joined():  # The timeout would remain in effect in a caller's transaction.
+        return session.run(name, params)
+
+    def operation(transaction: Transaction) -> Reply:
+        transaction.send("set_timeouts", timeout_params(round(wait_s * 1000)))
+        return transaction.send(name, params)
+
+    return atomically(session, operation, retry_lock_timeout=False)()

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from django_belay.contract.admission import Limits
+from django_belay.engine.logs import log_writer
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import current_run
 from django_belay.engine.worker import acks, producer, threads
@@ -103,8 +104,9 @@ def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral, b
 @pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED], ids=["plain", "limited"])
 @pytest.mark.merge
 def test_log_that_cannot_be_stored_holds_up_no_ack_or_claim(
-    make_child, store, connection, busy_threads, obstacle, queues
+    make_child, store, connection, monkeypatch, busy_threads, obstacle, queues
 ):
+    monkeypatch.setattr(log_writer, "MAX_WAIT_S", 0.2)
     connection.execute(obstacle)
     try:
         ids = drain(make_child(lambda ctx: ctx.log.info("hello"), queues=queues), 3)

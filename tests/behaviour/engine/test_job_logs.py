@@ -27,9 +27,9 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.engine.logs import log_capture, log_writer
 from django_belay.engine.logs.log_capture import HANDLER
-from django_belay.exceptions import StatementTimeout, StorageError, Unavailable
+from django_belay.exceptions import Contended, RetryAfter, StatementTimeout, StorageError, Unavailable
 from django_belay.logs import JobIdFilter
-from django_belay.records.job_log import MAX_BYTES, MAX_LINES, Tail
+from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogMessage, Tail
 from tests.behaviour.engine.driver import Driver
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
@@ -324,6 +324,16 @@ def test_handler_is_put_in_place_again_only_after_a_change(run, child_name, modu
         child.propagate = False
         run(lambda: None)
         assert list_loggers.called
+
+
+def test_new_handler_redacts_although_another_run_starts_while_it_writes(run, child_name):
+    def job():
+        handler = build_redacting_handler()
+        handler.flush = log_capture.install  # As another thread would.
+        (child := logging.getLogger(child_name)).addHandler(handler)
+        child.warning("Jane")
+
+    assert run(job) == ["someone"]
 
 
 def test_filter_of_a_handler_sees_each_record_once(run):
@@ -643,6 +653,7 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
     [
         pytest.param([[1], [1], mock.DEFAULT], ["hello"], id="locked"),
         pytest.param([Unavailable("down")] * 2 + [mock.DEFAULT], ["hello"], id="outage"),
+        pytest.param([Contended("table")] * 2 + [mock.DEFAULT], ["hello"], id="brief lock"),
         pytest.param(StorageError("rejected"), [], id="rejected"),
         pytest.param(StatementTimeout("slow"), [], id="timeout"),
     ],
@@ -657,3 +668,46 @@ def test_job_succeeds_whatever_becomes_of_the_write(make_child, store, effect, t
         eventually(lambda: child.state(job_id) == "succeeded")
     assert read_texts(store, job_id) == texts
     eventually(lambda: not child.process.acks.logs._closed)
+
+
+def test_last_tail_is_taken_only_after_an_earlier_write_has_ended(journal_store, clock):
+    bench = Workbench(journal_store, clock)
+    bench.define(lambda: None)
+    job_id, run = bench.add(), bench.prepare()
+    writer, put_logs = log_writer.LogWriter(journal_store, clock), journal_store.put_logs
+    is_writing, is_closing = threading.Event(), threading.Event()
+
+    def write_late(*args, **kwargs):
+        if not is_writing.is_set():
+            is_writing.set()
+            assert is_closing.wait(20)
+        return put_logs(*args, **kwargs)
+
+    writer.add(run, LogMessage("INFO", "shop", "", "first"))
+    writer.write_soon()
+    with spy(journal_store, "put_logs", side_effect=write_late), ThreadPoolExecutor(1) as pool:
+        earlier = pool.submit(writer.run_once)
+        assert is_writing.wait(20)
+        writer.add(run, LogMessage("INFO", "shop", "", "last"))
+        run.log_buffer.written = mock.Mock(wait=lambda _: (is_closing.set(), earlier.result()))
+        writer.close(run)
+        is_closing.set()
+    assert read_texts(journal_store, job_id) == ["first", "last"]
+
+
+@pytest.mark.merge
+def test_retry_is_acked_although_its_earlier_log_cannot_be_read(make_child, store, connection, monkeypatch):
+    def job(ctx):
+        if ctx.attempt == 1:
+            raise RetryAfter(0)
+        connection.execute("BEGIN; LOCK belay_signals")
+        logger.warning("hello")
+
+    monkeypatch.setattr(log_writer, "MAX_WAIT_S", 0.05)
+    child = make_child(job)
+    job_id = child.add()
+    child.start()
+    try:
+        eventually(lambda: child.state(job_id) == "succeeded")
+    finally:
+        connection.execute("ROLLBACK")

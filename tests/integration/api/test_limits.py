@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import repeat
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.utils import translation
 
 from django_belay import Batch, Chunk, JobContext, Unique, Workflow, approvals, client, conf, job, schedules
+from django_belay._api.enqueue import JobBuilder
 from django_belay.contract import refusals
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import InvalidInput, InvalidWorkflow, PayloadTooLarge
+from django_belay.inputs import iterators
 from django_belay.models import Job
 from django_belay.storage.base import Ack
 from django_belay.storage.postgres import acks, insert
@@ -182,18 +185,34 @@ def test_endless_iterators_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_endless_iterator_is_refused_before_its_jobs_are_built(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refusals, "MAX_JOBS", 1_500)
-    built: list[None] = []
-    counted = child.using(partition_key=lambda: built.append(None))
-    for call in (
-        counted.enqueue_many,
-        async_to_sync(counted.aenqueue_many),
-        partial(Batch().add_many, counted),
-    ):
-        built.clear()
-        with pytest.raises(InvalidInput, match="more than 1,500"):
+    for call in (child.enqueue_many, async_to_sync(child.aenqueue_many)):
+        with (
+            mock.patch.object(JobBuilder, "make", autospec=True, side_effect=JobBuilder.make) as make,
+            pytest.raises(InvalidInput, match="more than 1,500"),
+        ):
             call(repeat({}))
-        assert len(built) == 1_000
+        assert make.call_count == 1_000
     assert not Job.objects.exists()
+
+
+def test_key_function_sees_the_state_in_which_its_input_was_yielded(monkeypatch: pytest.MonkeyPatch) -> None:
+    def inputs() -> Iterator[dict[str, Any]]:
+        for language in ("de", "fr", "es"):
+            with translation.override(language):
+                yield {}
+
+    monkeypatch.setattr(iterators, "READ_AHEAD_FROM", 0)
+    assert len(child.using(unique=translation.get_language).enqueue_many(inputs()).new_ids) == 3
+
+
+def test_batch_can_go_on_with_an_iterator_after_an_invalid_input(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(iterators, "READ_AHEAD_FROM", 0)
+    batch, inputs = Batch(), iter([{}, {"unknown": 1}, {}])
+    with pytest.raises(InvalidInput):
+        batch.add_many(child, inputs)
+    batch.add_many(child, inputs)
+    batch.enqueue()
+    assert Job.objects.count() == 2
 
 
 def test_batch_is_unchanged_by_too_many_inputs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -108,3 +108,15 @@ def test_queryset_runs_without_the_compiler() -> None:
     with db.without_jit(), db.without_jit():
         assert [*settings.all(), *settings.iterator()] == ["off", "off"]
     assert settings.get() == "on"
+
+
+def test_wrapper_that_is_installed_in_the_block_stays():
+    def own(execute, *args):
+        return execute(*args)
+
+    with db.without_jit():
+        connection.execute_wrappers.append(own)  # As a receiver of connection_created does.
+    try:
+        assert connection.execute_wrappers == [own]
+    finally:
+        connection.execute_wrappers.clear()

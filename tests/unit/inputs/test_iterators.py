@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from django_belay.inputs import iterators
-from django_belay.inputs.iterators import read_inputs
+from django_belay.inputs.iterators import read_ahead
 
 
 @pytest.fixture(autouse=True)
@@ -33,17 +33,10 @@ def test_inputs_are_as_the_iterator_yielded_them() -> None:
             input.update(n=n, nested={"pair": (numbers, seen)}, box=box if n % 3 == 0 else None)
             yield input
 
-    assert list(map(deepcopy, read_inputs(reuse()))) == list(map(deepcopy, reuse()))
+    assert list(map(deepcopy, read_ahead(reuse()))) == list(map(deepcopy, reuse()))
 
 
 def test_circular_input_is_left_to_the_encoder() -> None:
     input: dict[str, Any] = {}
     input["self"] = input
-    assert list(read_inputs(iter([{}, input])))[1] is input
-
-
-def test_inputs_before_an_error_of_the_iterator_are_kept() -> None:
-    read = []
-    with pytest.raises(ZeroDivisionError):
-        read.extend(read_inputs({"n": 6 // n} for n in (3, 2, 1, 0)))
-    assert read == [{"n": 2}, {"n": 3}, {"n": 6}]
+    assert list(read_ahead(iter([{}, input])))[1] is input

@@ -98,7 +98,9 @@ class SignalOperations(StepOperations):
         return "marked"
 
     @locked
-    def get_logs(self, txn: Transaction, job_ids: Sequence[int]) -> list[JSON]:
+    def get_logs(
+        self, txn: Transaction, job_ids: Sequence[int], *, wait_s: float | None = None
+    ) -> list[JSON]:
         signals = [self.find_signal([job_scope(job_id)], LOG_SIGNAL) for job_id in job_ids]
         return [signal and signal.payload for signal in signals]
 
