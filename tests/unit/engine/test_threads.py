@@ -38,7 +38,7 @@ class Process:
 
     def _execute(self, run):
         self.running.put(run)
-        run.may_finish.wait(DEADLINE_S)
+        run.may_finish.wait()  # With a timeout, the next job would start without another thread.
 
     def claim(self, count):
         for _ in range(count):
