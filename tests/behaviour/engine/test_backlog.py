@@ -170,8 +170,12 @@ def test_next_claim_waits_until_few_jobs_are_unstarted(make_child, store, long_d
     worker = make_child(wait, busy_poll_s=DEADLINE_S)
     for _ in range(20):
         worker.add()
-    with spy(store, "ack_and_claim") as claims:
+    with (
+        spy(store, "ack_and_claim") as claims,
+        spy(worker.process.executor.threads, "wait_for_starts") as wait,
+    ):
         worker.start()
+        eventually(lambda: wait.called)
         started = [running.get(timeout=DEADLINE_S) for _ in range(threads.AWAKE_THREADS)]
         for _ in range(10 - threads.AWAKE_THREADS - threads.MAX_UNSTARTED):
             started.pop(0).set()
