@@ -93,7 +93,7 @@ class RunLog(Protocol):
         """Keep a message without calling the storage. Any thread may call this."""
 
     def may_block(self, run: Run) -> bool:
-        """Return whether ``close()`` needs the storage or an encryption key, even in a worker process."""
+        """Return whether ``close()`` may wait for the storage or an encryption key, even in a worker process."""
 
     def close(self, run: Run) -> None:
         """Have the run's remaining messages stored by the time that its ack is. This does not raise."""

@@ -27,7 +27,7 @@ class _NotPlain(Exception):
 
 
 def read_ahead[T](inputs: Iterable[T]) -> Iterator[T]:
-    """Yield the inputs as they were when the iterator yielded them. Its error may precede its earlier inputs."""
+    """Yield the inputs as they were when the iterator yielded them. If it raises, those that were read ahead are not."""
     ahead: list[T] = []
     for index, input in enumerate(inputs):
         if index >= READ_AHEAD_FROM:

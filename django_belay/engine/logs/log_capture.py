@@ -148,12 +148,18 @@ def _configure() -> _Configuration:
         found.others.append((logger, propagate, handlers))
         for handler in filter(_is_output, others):
             if not _has_filter(handler):
-                kept = [one for one in handler.filters if not isinstance(one, _RecordingFilter)]
-                added = _RecordingFilter(handler)
-                handler.filters = [*kept, added]
-                added.added_at = time.time()
+                _add_filter(handler)
             found.outputs.append((handler, list(handler.filters)))
     return found
+
+
+def _add_filter(handler: logging.Handler) -> None:
+    """Make a ``_RecordingFilter`` the last filter of a handler."""
+    before, added = list(handler.filters), _RecordingFilter(handler)
+    after = [*(one for one in before if not isinstance(one, _RecordingFilter)), added]
+    if handler.filters == before:  # Otherwise this would remove a filter that another thread has just added.
+        handler.filters = after
+        added.added_at = time.time()
 
 
 def _has_filter(handler: logging.Handler, since: float = math.inf) -> bool:

@@ -28,8 +28,12 @@ from django_belay.storage.base import Ack, Storage
 #: The time between the writes of a running job. A long tail waits longer, to stay under ``BYTES_PER_S``.
 INTERVAL_S = 2.0
 BYTES_PER_S: Final = 6_500
-#: The longest that a finished run's log waits for a lock or for its earlier write. Its ack then goes without it.
+#: The longest that the logs of finished runs wait for a lock on their table, in all, or for an earlier write.
 MAX_WAIT_S = 5.0
+#: What a run still waits after that, or at shutdown.
+MIN_WAIT_S: Final = 0.1
+#: A lock that is met again within this time counts as the same one.
+SAME_LOCK_S: Final = 10.0
 MAX_BATCH_BYTES: Final = 262_144
 #: The number of tails in one read.
 MAX_READ: Final = 32
@@ -37,11 +41,10 @@ _NO_LINES: Final = Tail()
 
 
 class _EncodedLog(NamedTuple):
-    """A job's tail as it is stored, its approximate size in bytes, and the monotonic time at which it was encoded."""
+    """A job's tail as it is stored, and its approximate size in bytes."""
 
     payload: JSON
     size: int
-    encoded_at: float
 
 
 class _Buffer:
@@ -94,7 +97,8 @@ class LogWriter:
         self._keys = keys
         self._changed: dict[_Buffer, None] = {}
         self._woken = threading.Event()
-        self._is_failing = False
+        self._is_failing = self._is_stopping = False
+        self._locked_since = self._locked_at = -math.inf  # When the table's lock was first and last met.
 
     def add(self, run: Run, message: LogMessage) -> None:
         # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
@@ -111,14 +115,14 @@ class LogWriter:
         if buffer is None:
             return False
         is_long = monotonic() - run.started_at > INTERVAL_S / 2  # Its log may be being written by then.
-        return buffer.is_secret or is_long or not run.is_first
+        return buffer.is_secret or is_long or self._is_stopping or not run.is_first
 
     def close(self, run: Run) -> None:
         if buffer := run.log_buffer:
             buffer.is_closed = True
             self._changed.pop(buffer, None)
             if buffer.written:  # An earlier tail must not be stored after the last one.
-                buffer.written.wait(MAX_WAIT_S)
+                buffer.written.wait(MIN_WAIT_S if self._is_stopping else MAX_WAIT_S)
             try:
                 self._on_closed(self._encode([buffer]))
             except Exception as error:
@@ -136,17 +140,18 @@ class LogWriter:
     def write_closed(self, acks: Sequence[Ack]) -> set[int]:
         """Store the logs of acks that no claim takes, and return the IDs of the jobs whose logs met a lock.
 
-        Only an outage is raised. After any other failure, or ``MAX_WAIT_S`` of locks, the acks go without their logs.
+        Only an outage is raised. After any other failure, or once the table has been locked for ``MAX_WAIT_S``, the acks
+        go without their logs.
         """
         logs = self._find_closed(acks)
         locked: set[int] = set()
         try:
             locked = self._write(logs)
         except Contended as error:
-            since = math.inf if self._is_failing else monotonic() - MAX_WAIT_S
-            locked = {lease.job_id for lease, log in logs.items() if log.encoded_at > since}
-            if len(locked) < len(logs):
-                self._report(error)
+            self._note_lock(monotonic())
+            if self._get_wait_s() > 0:
+                return {lease.job_id for lease in logs}
+            self._report(error)
         except Exception as error:
             if isinstance(error, Unavailable) and not isinstance(error, StatementTimeout):
                 raise
@@ -168,7 +173,8 @@ class LogWriter:
         self._woken.set()
 
     def write_soon(self) -> None:
-        """Make all unwritten messages due, without waiting for the write."""
+        """Make all unwritten messages due, without waiting for the write, because the process is stopping."""
+        self._is_stopping = True
         for buffer in self._changed.copy():
             buffer.due_at = 0.0
         self.wake()
@@ -183,7 +189,8 @@ class LogWriter:
         for buffer in due:
             self._changed.pop(buffer, None)
             buffer.due_at, buffer.written = now + INTERVAL_S, written
-        due = [buffer for buffer in due if not buffer.is_closed]  # close() does these two in the other order.
+        # close() sets is_closed before it reads written, so one side sees the other.
+        due = [buffer for buffer in due if not buffer.is_closed]
         try:
             locked = self._write(self._encode(due))
             due = [buffer for buffer in due if any(lease.job_id in locked for lease in buffer.leases)]
@@ -201,8 +208,20 @@ class LogWriter:
         for leases in _split(logs):
             payloads = [logs[lease].payload for lease in leases]
             locked.update(self._storage.put_logs(leases, payloads, now=self._clock.now()))
-            self._is_failing = False
+            self._is_failing, self._locked_at = False, -math.inf
         return locked
+
+    def _note_lock(self, since: float) -> None:
+        if since - self._locked_at > SAME_LOCK_S:
+            self._locked_since = since
+        self._locked_at = monotonic()
+
+    def _get_wait_s(self) -> float:
+        """Return for how much longer logs may wait for a lock on their table."""
+        if self._is_stopping:
+            return 0.0
+        now = monotonic()
+        return MAX_WAIT_S if now - self._locked_at > SAME_LOCK_S else self._locked_since + MAX_WAIT_S - now
 
     def _report(self, error: Exception) -> None:
         """Warn of the first of a series of failures. The exception's message could quote the lines."""
@@ -218,7 +237,7 @@ class LogWriter:
             for lease, tail in buffer.build_tails().items():
                 with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
                     payload = encrypt(dumps(tail.encode()), self._keys) if buffer.is_secret else tail.encode()
-                    logs[lease] = _EncodedLog(payload, tail.size, monotonic())
+                    logs[lease] = _EncodedLog(payload, tail.size)
                     size += logs[lease].size
             buffer.due_at = max(buffer.due_at, monotonic() + size / BYTES_PER_S)
         return logs
@@ -229,7 +248,12 @@ class LogWriter:
         ]
         for start in range(0, len(unread), MAX_READ):
             batch = unread[start : start + MAX_READ]
-            payloads = self._storage.get_logs([job_id for _, job_id in batch], wait_s=MAX_WAIT_S)
+            since, wait_s = monotonic(), max(self._get_wait_s(), MIN_WAIT_S)
+            try:
+                payloads = self._storage.get_logs([job_id for _, job_id in batch], wait_s=wait_s)
+            except Contended:
+                self._note_lock(since)
+                raise
             for (buffer, job_id), payload in zip(batch, payloads, strict=True):
                 # A write that close() has given up on may have added this run's lines to the stored tail.
                 buffer.earlier.setdefault(job_id, Tail.decode(payload, self._keys))

@@ -32,8 +32,9 @@ DEFER_S = 0.02
 MAX_DEFERRED_BYTES = 16_384
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 MIN_RETRY_S = 5.0
-#: The same for an ack whose log is waiting for a lock. It must outlast that wait and the pause that follows.
+#: The same for an ack whose log is waiting for a lock. It must outlast that wait.
 LOG_RETRY_S = 3 * MAX_WAIT_S
+LOG_PAUSE_S = 0.2
 
 
 @dataclass(slots=True)
@@ -224,7 +225,7 @@ class AckWriter:
                 self._delay(
                     [one for one in entries if one.ack.lease.job_id in locked], min_retry_s=LOG_RETRY_S
                 )
-                self._retry_at = time.monotonic() + self._contention_backoff.next_s()
+                self._retry_within(LOG_PAUSE_S)
                 entries = [one for one in entries if one.ack.lease.job_id not in locked]
             results = self._storage.ack_group([entry.ack for entry in entries], now=self._clock.now())
         except AckGroupError as error:
@@ -277,7 +278,12 @@ class AckWriter:
             else:
                 self._handle_rejection(entries[index], failure)
         if not self._is_down and self._delayed:
-            self._retry_at = time.monotonic() + self._contention_backoff.next_s()
+            self._retry_within(self._contention_backoff.next_s())
+
+    def _retry_within(self, seconds: float) -> None:
+        """Schedule the next try of the delayed acks. New failures must not keep postponing it."""
+        now = time.monotonic()
+        self._retry_at = min(self._retry_at, now + seconds) if self._retry_at > now else now + seconds
 
     def _mark_written(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
         # Stale acks are discarded silently (§7).

@@ -23,6 +23,7 @@ from django.utils.log import RequireDebugTrue
 from structlog.stdlib import ProcessorFormatter
 
 from django_belay import Chunk, step
+from django_belay.contract.outcome import Succeeded
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.engine.logs import log_capture, log_writer
@@ -30,6 +31,7 @@ from django_belay.engine.logs.log_capture import HANDLER
 from django_belay.exceptions import Contended, RetryAfter, StatementTimeout, StorageError, Unavailable
 from django_belay.logs import JobIdFilter
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogMessage, Tail
+from django_belay.storage.base import Ack
 from tests.behaviour.engine.driver import Driver
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
@@ -711,3 +713,32 @@ def test_retry_is_acked_although_its_earlier_log_cannot_be_read(make_child, stor
         eventually(lambda: child.state(job_id) == "succeeded")
     finally:
         connection.execute("ROLLBACK")
+
+
+def test_logs_wait_for_one_lock_only_once(journal_store, clock, monkeypatch):
+    def close_at(seconds):
+        """End a retry that has logged. Return how long its read may wait, and whether its ack must wait."""
+        monkeypatch.setattr(log_writer, "monotonic", lambda: seconds)
+        bench.add()
+        run = bench.prepare()
+        run.is_first = False
+        writer.add(run, LogMessage("INFO", "shop", "", "hello"))
+        with (
+            spy(journal_store, "get_logs") as read,
+            spy(journal_store, "put_logs", side_effect=Contended("table")),
+        ):
+            writer.close(run)
+            return read.call_args.kwargs["wait_s"], bool(writer.write_closed([Ack(run.lease, Succeeded())]))
+
+    bench = Workbench(journal_store, clock)
+    bench.define(lambda: None)
+    writer = log_writer.LogWriter(journal_store, clock, keeps_closed=True)
+    assert list(map(close_at, (0, 4, 6, 12, 100))) == [
+        (5, True),
+        (1, True),
+        (0.1, False),
+        (0.1, False),
+        (5, True),
+    ]
+    writer.write_soon()
+    assert close_at(200) == (0.1, False)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.engine.logs.log_writer import LogWriter
@@ -272,6 +273,18 @@ def test_locked_row_does_not_delay_other_acks(
     storage.locked = set()
     run_until_written(acks)
     assert [ack.lease.job_id for ack in storage.written] == [2, 3, 1]
+
+
+def test_further_locked_rows_do_not_postpone_a_retry(make_acks: MakeAcks, storage: FakeStorage) -> None:
+    acks = make_acks()
+    acks._contention_backoff = ExponentialBackoff(600, 600)
+    storage.locked = {1, 2}
+    put(acks, 1)
+    acks.run_once()
+    retry_at, acks._contention_backoff = acks._retry_at, ExponentialBackoff(6000, 6000)
+    put(acks, 2)
+    acks.run_once()
+    assert acks._retry_at == retry_at
 
 
 def test_single_locked_row_is_not_an_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
