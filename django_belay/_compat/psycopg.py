@@ -79,7 +79,7 @@ class BoundedConnection(psycopg.Connection[Any]):
 
     def _exchange(self, commands: Sequence[Command]) -> Generator[Any, Any, list[PGresult]]:
         pgconn = self.pgconn
-        if len(commands) == 1:
+        if not self.can_pipeline:
             commands[0][0]()
             return list((yield from generators.execute(pgconn)))
         pgconn.enter_pipeline_mode()
