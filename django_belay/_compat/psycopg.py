@@ -98,7 +98,8 @@ class BoundedConnection(psycopg.Connection[Any]):
             results.append(result)
             if result.status == ExecStatus.FATAL_ERROR:
                 error = error_from_result(result, encoding=pgconn._encoding)
-                if isinstance(error, TransactionTimeout):
+                is_fatal = error.diag.severity_nonlocalized == "FATAL"
+                if is_fatal and isinstance(error, psycopg.OperationalError | TransactionTimeout):
                     raise error  # The next read would only find the connection closed.
             if result.status != ExecStatus.PIPELINE_SYNC:
                 pgconn.get_result()  # A null ends each command's results. It never blocks.

@@ -30,8 +30,10 @@ INTERVAL_S = 2.0
 BYTES_PER_S: Final = 6_500
 #: The longest that the logs of finished runs wait for a lock on their table, in all, or for an earlier write.
 MAX_WAIT_S = 5.0
-#: What a run still waits after that, or at shutdown.
+#: What a run still waits for a lock after that, or at shutdown.
 MIN_WAIT_S: Final = 0.1
+#: The wait for an earlier write at shutdown, which gives a run a second to end.
+STOPPING_WAIT_S: Final = 0.5
 #: A lock that is met again within this time counts as the same one.
 SAME_LOCK_S: Final = 10.0
 MAX_BATCH_BYTES: Final = 262_144
@@ -122,7 +124,7 @@ class LogWriter:
             buffer.is_closed = True
             self._changed.pop(buffer, None)
             if buffer.written:  # An earlier tail must not be stored after the last one.
-                buffer.written.wait(MIN_WAIT_S if self._is_stopping else MAX_WAIT_S)
+                buffer.written.wait(STOPPING_WAIT_S if self._is_stopping else MAX_WAIT_S)
             try:
                 self._on_closed(self._encode([buffer]))
             except Exception as error:
@@ -208,7 +210,7 @@ class LogWriter:
         for leases in _split(logs):
             payloads = [logs[lease].payload for lease in leases]
             locked.update(self._storage.put_logs(leases, payloads, now=self._clock.now()))
-            self._is_failing, self._locked_at = False, -math.inf
+            self._is_failing = False
         return locked
 
     def _note_lock(self, since: float) -> None:

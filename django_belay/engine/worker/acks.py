@@ -88,6 +88,7 @@ class AckWriter:
         self._outage_backoff = ExponentialBackoff(0.1, 5.0)
         self._contention_backoff = ExponentialBackoff(0.02, 5.0)
         self._retry_at = 0.0
+        self._is_retry_pending = False  # Whether earlier acks are delayed while a new group is written.
         self._is_down = False
         self._is_disk_full = False
         self._deferred: list[Ack] = []
@@ -184,9 +185,11 @@ class AckWriter:
     def run_once(self) -> None:
         """Write one group of acks, or wait for acks to arrive."""
         if self._delayed and time.monotonic() >= self._retry_at:
+            self._is_retry_pending = False
             self._send_delayed()
             return
         group = self._collect()
+        self._is_retry_pending = bool(self._delayed)
         if group and self._is_down:
             self._delay([_Delayed(ack, 0.0) for ack in group])
         elif group:
@@ -282,8 +285,8 @@ class AckWriter:
 
     def _retry_within(self, seconds: float) -> None:
         """Schedule the next try of the delayed acks. New failures must not keep postponing it."""
-        now = time.monotonic()
-        self._retry_at = min(self._retry_at, now + seconds) if self._retry_at > now else now + seconds
+        due = time.monotonic() + seconds
+        self._retry_at = min(self._retry_at, due) if self._is_retry_pending else due
 
     def _mark_written(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
         # Stale acks are discarded silently (§7).

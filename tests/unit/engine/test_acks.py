@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from itertools import chain, repeat
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -284,6 +286,10 @@ def test_further_locked_rows_do_not_postpone_a_retry(make_acks: MakeAcks, storag
     retry_at, acks._contention_backoff = acks._retry_at, ExponentialBackoff(6000, 6000)
     put(acks, 2)
     acks.run_once()
+    assert acks._retry_at == retry_at
+    put(acks, 2)
+    with mock.patch("time.monotonic", side_effect=chain([retry_at - 1], repeat(retry_at + 1))):
+        acks.run_once()  # The retry becomes due during this write.
     assert acks._retry_at == retry_at
 
 
