@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Literal
 
@@ -110,6 +110,17 @@ def list_leaves(error: BaseException) -> list[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
+
+
+def iter_causes(error: BaseException | None, *, with_contexts: bool = False) -> Iterator[BaseException]:
+    """Yield an exception, its members and its causes, at any depth."""
+    pending, seen = [error], {id(None)}
+    for one in pending:
+        if one is not None and id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+            pending += (one.__cause__, one.__context__ if with_contexts else None)
 
 
 def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
@@ -32,7 +31,7 @@ from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.endings.accidents import join_handler_steps
 from django_belay.engine.endings.mismatches import find_difference
-from django_belay.engine.endings.outcomes import list_leaves
+from django_belay.engine.endings.outcomes import iter_causes, list_leaves
 from django_belay.engine.run import Halt
 from django_belay.exceptions import SignalTimeout
 from django_belay.records.reserved import FAILED, HANDLER, STARTED
@@ -128,7 +127,7 @@ class Handlers:
 
     def _add(self, handling: Handling) -> Handler:
         error, path, steps, parents = handling
-        has_record = all(any(map(self._has_record, _iter_causes(leaf))) for leaf in list_leaves(error))
+        has_record = all(any(map(self._has_record, iter_causes(leaf))) for leaf in list_leaves(error))
         failed = [step for leaf in list_leaves(error) for step in step_field(leaf).get("steps", ())]
         self._handlers = [one for one in self._handlers if not one.errors.is_freed]
         self._handlers.append(
@@ -240,11 +239,11 @@ class Handlers:
 
     def list_failures(self, error: BaseException) -> list[BaseException]:
         """Return the recorded failures that an exception is, contains or was caused by."""
-        return self._deferred.failures.select(_iter_causes(error))
+        return self._deferred.failures.select(iter_causes(error))
 
     def list_left(self, error: BaseException) -> list[Handler]:
         """Return the handlers that have made calls, and that an exception has left."""
-        related = list(_iter_causes(error, with_contexts=True))
+        related = list(iter_causes(error, with_contexts=True))
         return [one for one in self._handlers if one.calls and one.errors.select(related)]
 
     def is_final(self, error: BaseException, step: str | None = None) -> bool:
@@ -255,17 +254,6 @@ class Handlers:
         """
         if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
             return False
-        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in _iter_causes(error.__cause__))
+        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in iter_causes(error.__cause__))
         has_left_unrecorded = not all(one.has_record or step in one.calls for one in self.list_left(error))
         return is_replaced_timeout or has_left_unrecorded or bool(self.list_failures(error))
-
-
-def _iter_causes(error: BaseException | None, *, with_contexts: bool = False) -> Iterator[BaseException]:
-    """Yield an exception, its members and its causes, at any depth."""
-    pending, seen = [error], {id(None)}
-    for one in pending:
-        if one is not None and id(one) not in seen:
-            seen.add(id(one))
-            yield one
-            pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-            pending += (one.__cause__, one.__context__ if with_contexts else None)

@@ -17,6 +17,7 @@ from django_belay.engine.durable.calls.handlers import Entrance, HandlerMissed, 
 from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.numbering import Numbering
 from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.calls.unloaded_classes import UnloadedClasses
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
@@ -25,7 +26,16 @@ from django_belay.engine.durable.tasks import find_pool_call, find_sequence, get
 from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import Cancel, Fail, Interrupt, LeaseLost, Park, ReplayDiverged, Snooze
+from django_belay.exceptions import (
+    Cancel,
+    Fail,
+    Interrupt,
+    LeaseLost,
+    Park,
+    ReplayDiverged,
+    Snooze,
+    StepMismatch,
+)
 from django_belay.records.compensations import without_repeats
 from django_belay.records.reserved import GAP, PATCH
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
@@ -98,6 +108,7 @@ class Calls:
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.arguments = ArgumentState()
+        self.unloaded = UnloadedClasses()
         self.on_return: set[Callable[[], None]] = set()
         self._keys: Keys | None = None
 
@@ -143,6 +154,8 @@ class Calls:
 
     def finish(self, error: BaseException | None) -> None:
         """Handle the end of the job's function, which raised ``error`` or returned."""
+        if self.unloaded and not self._run.is_interrupted:
+            self.check_classes(())
         if error is None or not (error is self._stop or self._run.is_interrupted):
             self.check_stop()
         if error is None:
@@ -175,9 +188,26 @@ class Calls:
             self.request_stop(error)
         return error
 
+    def note_restored(self, error: Exception, parents: tuple[str, ...]) -> None:
+        """Note a recorded exception that is about to be raised again, inside these steps."""
+        self.deferred.failures.add(error)
+        self.unloaded.add(error, parents)
+
+    def check_classes(self, parents: tuple[str, ...]) -> None:
+        """Stop the run if a recorded exception may have missed a handler in the code inside these steps."""
+        if self._stop is not None:
+            return
+        if path := self.unloaded.find_late(parents, is_concurrent=path_checks.is_concurrent(self)):
+            problem = f"loaded the class {path} only after a step's recorded exception of that class was raised again."
+            error = StepMismatch(
+                f"Job {self._run.job.id} {problem} If every run does so, load the class before the step is called."
+            )
+            raise self.request_stop(self.mismatch(error, f"It {problem}"))
+
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
         self.deferred.close()
+        self.unloaded.clear()
         self.effects = None
         self._stop = self._stop and LeaseLost()
         self.arguments.close()
@@ -225,6 +255,8 @@ class Calls:
             self.repeats.check(self)
         self.cleanup.begin_call()
         sequence = get_sequence(self.root)
+        if self.unloaded:
+            self.check_classes(sequence.parents)
         for name in self.cleanup.find_markers(sequence, skip + 1):
             self.deferred.add_marker(name)
         self.deferred.mark_passed()

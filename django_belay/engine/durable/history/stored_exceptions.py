@@ -2,12 +2,16 @@
 
 Decoding only uses classes that are already loaded, and calls no ``__init__()`` but Django's. If the original class
 cannot reproduce the exception, the result is an instance of a substitute: a subclass with the same name.
+
+A class can also be made at run time, as boto3 makes ``NoSuchKey`` while ``except s3.exceptions.NoSuchKey`` is evaluated.
+Such an exception therefore gains each new class with one of its paths, of which its nearest importable base tells.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import time, timedelta
 from decimal import Decimal
@@ -18,7 +22,9 @@ from pathlib import Path
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
 from uuid import UUID
+from weakref import ref
 
+from django_belay._compat.subclasses import set_class, watch_subclasses
 from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STEP_CLASS_PATHS
 from django_belay.engine.durable.history import validation_errors
@@ -51,6 +57,8 @@ _SCALARS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], object]]] 
     ),
 }
 _CONTAINERS: dict[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
+# The restored exceptions that may get further classes, and their records, by ID.
+_open: dict[int, tuple[ref[BaseException], dict[str, JSON]]] = {}
 
 
 class _NotStored:
@@ -91,6 +99,64 @@ def decode_exception(data: dict[str, JSON]) -> Exception:
     data = validation_errors.complete_record(data)
     # A class that is defined in a function can exist many times, and the caller may catch any of them.
     classes = _find_classes(Exception, data["classes"])
+    error = _rebuild(classes, data)
+    base = next(filter(_is_importable, classes), Exception)
+    if _path(base) != data["classes"][0]:
+        key = id(error)
+        with suppress(TypeError):  # A class with __slots__ has no weak references.
+            _open[key] = ref(error, lambda _: _open.pop(key, None)), data
+        if "_belay_stored" in vars(type(error)):
+            type(error)._belay_unloaded = set(data["classes"]) - set(map(_path, classes))  # type: ignore[attr-defined]
+        watch_subclasses(base, _share_class)
+        for cls in find_loaded(data["classes"]).values():  # Another thread may have just made one.
+            add_class(error, cls)
+    return error
+
+
+def list_paths(error: BaseException) -> tuple[str, ...]:
+    return tuple(vars(type(error))["_belay_stored"]["classes"])
+
+
+def list_unloaded(error: BaseException) -> set[str]:
+    """Return the paths of the recorded classes that a restored exception lacks, because they weren't loaded."""
+    return set(vars(type(error)).get("_belay_unloaded", ()))
+
+
+def find_loaded(paths: Collection[str]) -> dict[str, type]:
+    """Return the newest class of each of an exception's paths. Unlike ``_find_classes()``, this reads few others."""
+    names, found = {path.partition(":")[2] for path in paths}, list[type]([Exception])
+    for base in found:
+        named = (cls for cls in type.__subclasses__(base) if cls.__qualname__ in names)
+        found += (cls for cls in named if _path(cls) in paths and "_belay_stored" not in vars(cls))
+    return {_path(cls): cls for cls in found}
+
+
+def add_class(error: BaseException, cls: type) -> None:
+    """Make a restored exception an instance of a class that has one of its paths, if Python allows that."""
+    old = type(error)
+    with suppress(Exception):
+        if not isinstance(error, cls):
+            bases = old.__bases__[:_MAX_BASES] if "_belay_stored" in vars(old) else (old,)
+            new = _substitute([cls, *bases], _open[id(error)][1])
+            new._belay_unloaded = list_unloaded(error) - set(map(_path, cls.__mro__))  # type: ignore[attr-defined]
+            set_class(error, new)
+
+
+def _share_class(cls: type) -> None:
+    for reference, data in _open.copy().values() if "_belay_stored" not in vars(cls) else ():
+        if _path(cls) in data["classes"] and (error := reference()) is not None:
+            add_class(error, cls)
+
+
+def _is_importable(cls: type) -> bool:
+    """Return whether a class's path leads to it, so that no other class has the same path."""
+    value: object = sys.modules.get(cls.__module__)
+    for name in cls.__qualname__.split("."):
+        value = getattr_static(value, name, None)
+    return value is cls
+
+
+def _rebuild(classes: list[Any], data: dict[str, JSON]) -> Exception:
     lacks_inner_errors = validation_errors.lacks_only_inner_errors(data)
     has_enough = lacks_inner_errors or None not in data["attributes"].values()
     if classes and _path(classes[0]) == data["classes"][0] and has_enough:

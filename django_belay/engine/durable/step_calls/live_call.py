@@ -140,9 +140,7 @@ class LiveCall:
             key.is_in_function = True
             value = function()
         finally:
-            key.is_in_function = False
-            if self._call.watch:
-                self._call.watch.after_attempt(self._call.header, value)
+            self._end_function(value)
         self._note_return(started_at)
         sequence.unawaited.check()
         return value
@@ -219,12 +217,18 @@ class LiveCall:
             key.is_in_function = True
             value = await function()
         finally:
-            key.is_in_function = False
-            if self._call.watch:
-                self._call.watch.after_attempt(self._call.header, value)
+            self._end_function(value)
         self._note_return(started_at)
         sequence.unawaited.check()
         return value
+
+    def _end_function(self, value: Any) -> None:
+        call = self._call
+        call.key.is_in_function = False
+        if call.watch:
+            call.watch.after_attempt(call.header, value)
+        if self._calls.unloaded:
+            self._calls.check_classes(call.header.parents)
 
     def _prepare(self) -> None:
         """Check that the function may run now."""

@@ -130,8 +130,7 @@ class NamedCall:
         try:
             value = self._function(*self._args, **self._kwargs)
         finally:
-            if self._watch:
-                self._watch.after_attempt(self._header, value)
+            self._end_function(value)
         return value
 
     async def run_async(self) -> Any:
@@ -174,9 +173,14 @@ class NamedCall:
                 while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
                     value = await value
         finally:
-            if self._watch:
-                self._watch.after_attempt(self._header, value)
+            self._end_function(value)
         return value
+
+    def _end_function(self, value: Any) -> None:
+        if self._watch:
+            self._watch.after_attempt(self._header, value)
+        if self._calls.unloaded:
+            self._calls.check_classes(self._sequence.parents)
 
     def _begin(self) -> None:
         """Name the try, and examine its arguments."""
@@ -270,7 +274,7 @@ class NamedCall:
         if "error" not in fields:
             self._raise_mismatch("an earlier run cancelled it")
         error = restore_exception(fields["error"], self._job_run.services)
-        self._calls.deferred.failures.add(error)
+        self._calls.note_restored(error, self._sequence.parents[:-1])
         raise error
 
     def _repeat_changes(self) -> None:

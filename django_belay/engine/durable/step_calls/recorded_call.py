@@ -145,7 +145,7 @@ class RecordedCall:
                 call.raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
             error = restore_exception(fields["error"], call.job_run.services)
-            self._calls.deferred.failures.add(error)
+            self._calls.note_restored(error, call.outer.parents)
             call.note_nested_error(error)
             raise error
         repeat = None if call.name in self._steps.history.steps else _find_repeat(call)
