@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from django.forms import BaseForm, FileField, Form
 
 from django_belay import conf
-from django_belay._api import control, form_data
+from django_belay._api import control, form_data, reach
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.waits import list_awaited_names
@@ -280,7 +280,9 @@ def pending(job_id: int | str | None = None) -> list[PendingApproval]:
         return _list_pending(job, control.get_steps(job.id))
     storage, before_id = storage_for_client().storage, None
     found: list[PendingApproval] = []
-    while jobs := storage.list_jobs(JobFilter(states=["awaiting"], before_id=before_id), limit=200):
+    while jobs := storage.list_jobs(
+        reach.narrow(JobFilter(states=["awaiting"], before_id=before_id)), limit=200
+    ):
         found += list_pending_of(jobs)
         before_id = jobs[-1].id
     return sorted(found, key=lambda approval: approval.job_id)

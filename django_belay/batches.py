@@ -20,10 +20,9 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.refusals import recurring
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
-from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.enqueueing.rows import add_order
-from django_belay.exceptions import InvalidInput, InvalidWorkflow, WorkflowNotFound
+from django_belay.exceptions import InvalidInput, InvalidWorkflow
 from django_belay.handles import JobHandle
 from django_belay.inputs.containers import copy_value
 from django_belay.jobs import JobFunction
@@ -244,9 +243,9 @@ class BatchHandle(WorkflowHandle):
 
 def get(batch_id: str) -> BatchHandle:
     """Return the handle of an existing batch, enqueued by any SDK, or raise ``WorkflowNotFound``."""
-    if not storage_for_client().storage.workflow_states(check_text("id", batch_id)):
-        raise WorkflowNotFound(batch_id)
-    return BatchHandle(batch_id)
+    handle = BatchHandle(check_text("id", batch_id))
+    handle.status()
+    return handle
 
 
 aget = make_async(get)

@@ -27,6 +27,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay._actions import Request, execute
+from django_belay._api import reach
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.due_times import KEEP, resolve_timestamp, to_new_deadline
 from django_belay.client import check_filter
@@ -189,7 +190,7 @@ def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> I
         jobs = replace(jobs, ids=list(resolve_ids(storage, list(jobs.ids)).values()))
     wanted = jobs if jobs.states is not None or jobs.ids is not None else replace(jobs, states=states)
     remaining = limit
-    for part in split_filter(wanted):
+    for part in split_filter(reach.narrow(wanted)):
         while remaining is None or remaining > 0:
             size = BATCH if remaining is None else min(BATCH, remaining)
             _reject_transaction()

@@ -7,6 +7,8 @@ payload raises ``InvalidInput``. The ID of a job that has continued leads to its
 An ID can be an integer or text, such as ``"123"``. The exceptions are ``find()``, ``send()`` and the functions
 for signals, where text is a unique key or a scope.
 
+With django-tenants, a tenant lists only its own jobs, and another tenant's job counts as one that does not exist.
+
 ``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()``, ``dismiss()`` and
 ``erase_payload()`` share this behavior:
 
@@ -26,7 +28,7 @@ from datetime import datetime
 from typing import Any, Literal, Unpack, cast
 
 from django_belay import conf
-from django_belay._api import addresses, control, enqueue, messages
+from django_belay._api import addresses, control, enqueue, messages, reach
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.control import (
@@ -370,7 +372,7 @@ def list_jobs(
         "ids": ids, "states": states, "queue": queue, "kind": kind, "workflow_id": workflow_id,
         "parent_id": parent_id, "since": since, "before_id": before_id,
     }  # fmt: skip
-    criteria = check_filter(JobFilter(**parts), tags)
+    criteria = reach.narrow(check_filter(JobFilter(**parts), tags))
     rows = storage_for_client().storage.list_jobs(criteria, limit=max(0, min(limit, MAX_LISTED)))
     return [JobHandle.of_job(row) for row in rows]
 

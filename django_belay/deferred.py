@@ -167,6 +167,7 @@ class JoiningDeferred(DeferredOperation[T]):
 
     #: The IDs of the jobs that the write inserts.
     job_ids: frozenset[int] = frozenset()
+    workflow_id: str | None = None
 
     def _protect(self, connection: Any) -> None:
         if _can_reorder(connection):

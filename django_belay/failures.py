@@ -12,6 +12,7 @@ import orjson
 from django.db.models import F, Q
 
 from django_belay import client, conf
+from django_belay._api import reach
 from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
@@ -109,7 +110,11 @@ def group_failures(
         include_dismissed: Whether to include dismissed and expected failures.
     """
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
-    jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary(current_errors()))
+    jobs = (
+        reach.narrow_queryset(stored_jobs())
+        .filter(**filters)
+        .annotate(summary=ErrorSummary(current_errors()))
+    )
     # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
     jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
     parts = (Q(state="failed"), CANCELLED_CLEANUP) if include_dismissed else UNRESOLVED_PARTS

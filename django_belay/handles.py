@@ -10,7 +10,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api import control, results
+from django_belay._api import control, reach, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.boundary import running
 from django_belay._api.due_times import KEEP, resolve_timestamp, to_new_deadline
@@ -366,7 +366,8 @@ class JobHandle(Generic[R_co]):
         result = operation(self.id)
         if self._insertion is not None and issubclass(type(result), Deferred):  # Keeps a lazy result lazy.
             # After the commit, the operation returns its result directly rather than a Deferred.
-            cast(Any, result).replace(lambda: operation(self.id))
+            # The commit may be in another schema than the call.
+            cast(Any, result).replace(reach.every_schema()(lambda: operation(self.id)))
         return result
 
     def _require_insert(self) -> None:

@@ -16,7 +16,7 @@ from math import inf
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api import control
+from django_belay._api import control, reach
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import arun_due_jobs, check_seconds, this_thread
 from django_belay.contract.job import Event, Job, Signal
@@ -124,7 +124,8 @@ def apages(
 
 def read_available(handle: JobHandle, *, after: int, published: bool) -> Iterator[Page]:
     """Yield the pages that can be read without waiting. The caller has just read the handle's row."""
-    reader = _Reader(handle, after, published)
+    with reach.every_schema():
+        reader = _Reader(handle, after, published)
     yield (page := reader.read(handle.job if handle.job.id == handle.id else None))
     while not page.is_last and (len(page.events) == PAGE or is_terminal(page.state)):
         yield (page := reader.read())
@@ -168,6 +169,7 @@ class _Reader:
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
+        self._is_allowed = reach.is_unlimited.get()  # A view's stream is read after the view has returned.
         self._job: Job | None = None
         # The first job's number in its series, and what is added to the sequence numbers of the current job.
         self._first_number = self._offset = 0
@@ -181,7 +183,8 @@ class _Reader:
         """Return the next page. The first call can take the job's current row, to avoid reading it again."""
         storage = storage_for_client().storage
         if self._job is None:
-            self._job = row = row or storage.get_job(self.job_id)
+            get_row = storage.get_job if self._is_allowed else control.get_row
+            self._job = row = row or get_row(self.job_id)
             self._first_number, _ = read_link(self._job)
             self._inherited = read_inherited_value(self._job)
         while True:
@@ -204,13 +207,14 @@ class _Reader:
 
     def _find_next(self, job: Job) -> Job:
         """Return the first continuation of a job that the cursor has not passed."""
+        storage = storage_for_client().storage
         if self._backlog:
-            return control.get_row(self._backlog.pop())
+            return storage.get_job(self._backlog.pop())
         wanted = max(read_link(job)[0] + 1, self._first_number + self._after // CONTINUATION_SEQ)
-        job = follow(storage_for_client().storage, job)
+        job = follow(storage, job)
         with suppress(JobNotFound):  # A pruned job has no events.
             while (link := read_link(job))[0] > wanted and link[1] is not None:
-                previous = control.get_row(link[1])
+                previous = storage.get_job(link[1])
                 if not has_continued(previous):  # An earlier version erased it.
                     break
                 self._backlog.append(job.id)

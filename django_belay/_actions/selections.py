@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import chain, islice
 
 from django_belay import conf
-from django_belay._api import control
+from django_belay._api import control, reach
 from django_belay.contract.actions import (
     Action,
     Cancel,
@@ -122,6 +122,7 @@ class _Pass:
         items: dict[int, Item] = {}
         risks: dict[int, Risk] = {}
         for found in relatives.read_batches(self.storage, ids):
+            found = {pk: job if job and reach.allows(job) else None for pk, job in found.items()}
             for pk, job in found.items():
                 result = Controlled(job_id=job.id, state=job.state) if job else Controlled.missing(pk)
                 workflow_id = job.workflow_id if job else None

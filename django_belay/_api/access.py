@@ -1,7 +1,7 @@
 """Decide whether a user's permissions give access to jobs. Every page, view and tool uses these checks.
 
-A permission covers every job. With django-tenants, the jobs of all tenants share one store, so a permission
-that a tenant can grant to its own users counts only in the schemas that ``TRUSTED_SCHEMAS`` lists.
+A permission covers the jobs of all tenants of django-tenants, so it counts only in the public schema and in those
+that ``TRUSTED_SCHEMAS`` lists.
 """
 
 from __future__ import annotations
@@ -20,9 +20,6 @@ from django_belay.conf import tenants
 def find_untrusted_schema(request: HttpRequest | None = None) -> str | None:
     """Return the current tenant's schema if the permissions of its users don't count."""
     if not tenants.is_installed():
-        return None
-    user_app = settings.AUTH_USER_MODEL.partition(".")[0]
-    if not (tenants.is_tenant_app(user_app) or tenants.is_tenant_app("auth")):
         return None
     trusted = conf.get().trusted_schemas
     # A view can switch the connection to the public schema after it has loaded a tenant's user.
@@ -53,3 +50,18 @@ def require_perm(request: HttpRequest, permission: str) -> None:
     require_trusted_schema(request)
     if not has_perm(request, permission):
         raise PermissionDenied
+
+
+def require_perm_for_job(request: HttpRequest, permission: str) -> bool:
+    """Like ``require_perm()``, for one job. Return whether it may be another tenant's.
+
+    If tenants can't grant permissions, one counts in every schema for the jobs that the schema can reach.
+    """
+    apps = ("auth", settings.AUTH_USER_MODEL.partition(".")[0])
+    if find_untrusted_schema(request) is None or any(map(tenants.is_tenant_app, apps)):
+        require_perm(request, permission)
+        return True
+    user: Any = getattr(request, "user", None)
+    if user is None or not user.has_perm(permission):
+        raise PermissionDenied
+    return False

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from django_belay import conf
+from django_belay._api import reach
 from django_belay.conf import tenants
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import is_terminal
@@ -66,8 +67,10 @@ def find_job(address: int | str) -> Job | None:
     versions: Sequence[int | str] = list_versions(address) if isinstance(address, str) else [address]
     for version in versions[1:] if versions[0] in versions[1:] else versions:  # See Holders.choose().
         job = continuations.find_job(storage, str(version) if isinstance(version, str) else version)
-        if job is not None and not (
-            isinstance(version, CommonKey) and names_another(job.meta, version.identity)
+        if (
+            job is not None
+            and reach.allows(job)
+            and not (isinstance(version, CommonKey) and names_another(job.meta, version.identity))
         ):
             jobs.append(job)
     return max(jobs, key=lambda job: (not is_terminal(job.state), job.id), default=None)

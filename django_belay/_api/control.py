@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from operator import attrgetter
 from typing import cast
 
 from django.utils.functional import SimpleLazyObject
 
 from django_belay import conf
-from django_belay._api import parking
+from django_belay._api import parking, reach
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.outcome_signals import has_outcome_receivers, send_cancellations
 from django_belay.contract import validation
@@ -30,6 +32,7 @@ from django_belay.records.reserved import (
     RECEIPT_SCOPE,
     STATE_SIGNAL,
 )
+from django_belay.records.tenancy import add_tenant_scopes
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled, continuations
 from django_belay.utils.log import get_logger
@@ -39,25 +42,27 @@ logger = get_logger("django_belay.client")
 
 def get_row(job_id: int | str) -> Job:
     """Return the row with an ID, even if it has continued, or raise ``JobNotFound``."""
-    return storage_for_client().storage.get_job(check_id(job_id))
+    job_id = check_id(job_id)
+    return reach.check(storage_for_client().storage.get_job(job_id), job_id)
 
 
 def get_latest(job_id: int | str) -> Job:
     """Return the row of a job's latest continuation, if any, or else its own. Raise ``JobNotFound`` if it is gone."""
-    return continuations.get_latest(storage_for_client().storage, check_id(job_id))
+    job_id = check_id(job_id)
+    return reach.check(continuations.get_latest(storage_for_client().storage, job_id), job_id)
 
 
 def resolve_id(job_id: int | str) -> int:
     """Return the ID of a job's latest continuation, or ``job_id`` if there is none."""
     job_id = check_id(job_id)
     job = continuations.find_job(storage_for_client().storage, job_id)
-    return job_id if job is None else job.id
+    return job.id if job and reach.allows(job) else job_id
 
 
 def get_published(job_id: int | str) -> JSON:
     """Return the latest value that a job or its continuations published, or ``None``."""
     storage = storage_for_client().storage
-    if (job := continuations.find_job(storage, check_id(job_id))) is None:
+    if (job := continuations.find_job(storage, check_id(job_id))) is None or not reach.allows(job):
         return None
     signal = storage.find_signal([job_scope(job.id)], STATE_SIGNAL) or read_inherited_value(job)
     return None if signal is None else signal.payload
@@ -65,7 +70,8 @@ def get_published(job_id: int | str) -> JSON:
 
 def get_steps(job_id: int | str) -> list[Step]:
     """Return one row's recorded steps in order, with encoded values. ``JobHandle.steps()`` decodes them."""
-    return storage_for_client().storage.get_steps(check_id(job_id))
+    job_id = check_id(job_id)
+    return [] if reach.hides(job_id) else storage_for_client().storage.get_steps(job_id)
 
 
 def get_events(job_id: int | str, *, after: int = 0, limit: int = 1000) -> list[Event]:
@@ -73,6 +79,8 @@ def get_events(job_id: int | str, *, after: int = 0, limit: int = 1000) -> list[
     job_id = check_id(job_id)
     check_number("after", after, minimum=-(2**63), maximum=2**63 - 1)
     check_number("limit", limit, minimum=0, maximum=2**31 - 1)
+    if reach.hides(job_id):
+        return []
     return storage_for_client().storage.list_events(job_id, after=after, limit=limit)
 
 
@@ -80,7 +88,8 @@ def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlle
     """Validate an action and apply it to a job, now or after the commit. Raise ``JobNotFound`` if it is gone."""
     action = action.clean()
     write = writes.Control(check_id(job_id), action)
-    _erase_extension_copies(action, [check_id(job_id)])
+    reach.require_job(write.target)
+    _erase_extension_copies(action, [write.target])
     result = submit(write, lambda results: follow_up(action, results)[0], join=join)
     # An enqueue that follows in the same transaction must not be a duplicate of this job.
     if isinstance(action, Cancel) and issubclass(type(result), Deferred):  # It may be a lazy object.
@@ -131,6 +140,7 @@ def signal(
     Args:
         target: A job ID, which leads to the job's latest continuation, or a scope, which is
             ``wf:<workflow id>`` or a string of your choice. A string is always a scope, even ``"123"``.
+            With django-tenants, a tenant's signal to a scope of your choice reaches only its own jobs.
         name: The signal's name. It cannot start with ``$``.
         payload: A JSON value for the waiting job. It replaces an earlier payload with the same name.
         join: Inside ``atomic()``, wake the jobs as part of the transaction.
@@ -155,14 +165,22 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
     Use the name ``$steer`` to withdraw a ``steer()`` payload. Inside ``atomic()``, PostgreSQL deletes the
     signal in the transaction. The journal backend deletes it after the commit and returns a ``Deferred``.
     """
-    _resolve_scope(target)
-    return submit(writes.ClearSignal(target, _check_key("name", name)), bool)
+    scope, name = reach.find_scope(_resolve_scope(target)), _check_key("name", name)
+    if scope is None:
+        return False
+    return submit(writes.ClearSignal(scope if isinstance(target, str) else target, name), bool)
 
 
 def signals(target: int | str) -> list[Signal]:
     """Return the signals that were sent to a job ID or scope, ordered by name."""
     scope = _resolve_scope(target if isinstance(target, str) else resolve_id(target))
-    stored = storage_for_client().storage.list_signals(scope)
+    if (own := reach.find_scope(scope)) is None:
+        return []
+    storage = storage_for_client().storage
+    stored = storage.list_signals(scope)
+    if own != scope:  # As in a wait, the later of the tenant's signal and the public one counts.
+        both = sorted(stored + storage.list_signals(own), key=attrgetter("name", "inserted_at"))
+        stored = list({one.name: replace(one, scope=scope) for one in both}.values())
     return [signal for signal in stored if signal.name not in HIDDEN_SIGNALS]
 
 
@@ -189,14 +207,16 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     return job.send_once(
         "signal",
         f"a call of signal() for {name!r}",
-        [[scope, name, payload]],
+        [[one, name, payload] for one in add_tenant_scopes([scope], reach.get_tenant())],
         lambda _key: _write_signal(write, join=join),
         lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),
     )
 
 
 def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferred[list[int]]:
-    client = storage_for_client()
+    client, scope = storage_for_client(), reach.require_scope(_resolve_scope(write.target))
+    if isinstance(write.target, str):
+        write = replace(write, target=scope)
     if join or not can_join():
         woken = submit(write, list, join=join)
         # A stored signal has woken no job yet.

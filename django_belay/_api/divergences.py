@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from django_belay import conf
-from django_belay._api import control
+from django_belay._api import control, reach
 from django_belay.contract import envelope
 from django_belay.contract.actions import NewDeadline, Unfreeze
 from django_belay.contract.names import job_scope
@@ -28,6 +28,7 @@ def accept(
         deadline: The job's new deadline, which it needs if it is overdue.
     """
     checked = control.check_id(job_id)
+    reach.require_job(checked)
     description = f"accepting the divergence of job {checked}"
     action = Unfreeze(confirm=confirm, deadline=deadline).clean()
     return control.after_commit(
@@ -35,6 +36,7 @@ def accept(
     )
 
 
+@reach.every_schema()  # The commit may be in another schema than the call.
 def _accept(job_id: int, seen: str | None, action: Unfreeze) -> Controlled:
     job = control.get_latest(job_id)
     difference = acceptance.find_divergence(job) or ""

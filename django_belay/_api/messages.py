@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, TypeAlias, cast
 
 from django_belay import conf
-from django_belay._api import control, results
+from django_belay._api import control, reach, results
 from django_belay._api.addresses import KEY_READER, choose_address, qualify_address
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.enqueue import send_job_enqueued
@@ -209,10 +209,19 @@ def _skip(write: writes.Send) -> Receipt:
     return Receipt(lambda: writes.Sent(write.find_inbox(storage, was_sent=True)[0], write.message_id, None))
 
 
+def _is_out_of_reach(address: int | str) -> bool:
+    if isinstance(address, int):
+        return reach.hides(address)
+    holder = find_job(storage_for_client().storage, str(address)) if reach.get_tenant() else None
+    return holder is not None and not reach.allows(holder)
+
+
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if isinstance(to, NewJob):
         check_new_keys([to], conf.get())
     client, write = storage_for_client(), _build(to, payload, key)
+    if _is_out_of_reach(write.target):
+        raise NoRecipient(f"No job has the ID or unique key {write.target!r:.120}.")
 
     def follow_up(sent: writes.Sent) -> writes.Sent:
         if write.start and sent.inserted:

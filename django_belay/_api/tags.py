@@ -11,6 +11,7 @@ from uuid import UUID
 from django.db.models import Model
 
 from django_belay import conf
+from django_belay._api import reach
 from django_belay.conf import tenants
 from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import encode_enum
@@ -56,7 +57,10 @@ def _find_scope(values: Mapping[str, JSON]) -> dict[str, str]:
         return {}
     if values.get(SCHEMA_KEY) == tenants.get_public_schema():
         values = {**values, SCHEMA_KEY: None}
-    captured = collect_meta(conf.meta_sources())
+    captured, tenant = collect_meta(conf.meta_sources()), reach.get_tenant()
+    for name in list_tenant_names() if tenant else ():
+        if captured.get(name) == tenant != values.get(name, tenant):
+            raise InvalidInput(f"another {name} can be chosen only in the public schema.", path="tags")
     return get_scope(captured, captured, values, conf.get())
 
 

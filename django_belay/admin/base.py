@@ -18,7 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_belay import conf, db
-from django_belay._api import access
+from django_belay._api import access, reach
 from django_belay.exceptions import Unavailable
 from django_belay.models import (
     Approval,
@@ -45,12 +45,19 @@ def has_perm(request: HttpRequest, codename: str) -> bool:
 
 
 def _in_trusted_schema(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a view so that it rejects a tenant's users, whatever permissions it or a subclass checks."""
+    """Wrap a view so that it rejects a tenant's users, whatever permissions it or a subclass checks.
+
+    The other users reach every tenant's jobs, also from the template, which is rendered later.
+    """
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         access.require_trusted_schema(request)
-        return view(request, *args, **kwargs)
+        with reach.every_schema():
+            response = view(request, *args, **kwargs)
+        if isinstance(response, TemplateResponse) and reach.get_tenant():
+            response.render = reach.every_schema()(response.render)  # type: ignore[method-assign]
+        return response
 
     return wrapper
 

@@ -12,7 +12,7 @@ import json
 import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from hashlib import blake2s
 from itertools import islice
@@ -36,7 +36,7 @@ from django.http.response import HttpResponseBase
 from django.views.decorators.http import require_GET
 
 from django_belay import client
-from django_belay._api import access, control
+from django_belay._api import access, control, reach
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
 from django_belay.contract.state import is_terminal
@@ -115,7 +115,8 @@ def event_stream(
     if not isinstance(request, ASGIRequest):
         return StreamingHttpResponse(_available_frames(handle, cursor, published), **options)
     heartbeat_s, max_duration_s = to_seconds(heartbeat), to_seconds(max_duration)
-    event_pages = apages(handle, after=cursor.after, poll=poll, published=published)
+    with reach.every_schema():
+        event_pages = apages(handle, after=cursor.after, poll=poll, published=published)
     if (slot := _StreamSlot.acquire(max_streams)) is None:
         return HttpResponse(RETRY_LATER, **options)
     return _Stream(_live_frames(event_pages, cursor, slot, heartbeat_s, max_duration_s), slot, **options)
@@ -134,7 +135,8 @@ def job_status(
     """
     try:
         job = _get_permitted_job(request, job_id, permission).job
-        value = control.get_published(job.id)
+        with reach.every_schema():
+            value = control.get_published(job.id)
     except Unavailable as error:
         # The error names paths and processes, so the client does not get it.
         logger.warning("Could not read the status of job %s: %s", job_id, error)
@@ -178,10 +180,10 @@ class _Stream(StreamingHttpResponse):
 
 def _get_permitted_job(request: HttpRequest, job_id: int | str, permission: Permission) -> JobHandle:
     """Return the job if access is allowed. A named permission is checked first, to hide which ids exist."""
-    if isinstance(permission, str):
-        access.require_perm(request, permission)
+    is_trusted = isinstance(permission, str) and access.require_perm_for_job(request, permission)
     try:
-        handle = client.get(job_id)
+        with reach.every_schema() if is_trusted else nullcontext():
+            handle = client.get(job_id)
     except (JobNotFound, InvalidInput) as error:
         raise Http404(str(error)) from None
     if callable(permission) and not _is_allowed(permission(request, handle)):

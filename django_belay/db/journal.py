@@ -126,7 +126,7 @@ class JournalClient:
             return Insertion(insert())
         write = replace(write, jobs=without_caller(write.jobs))
         deferred = JoiningDeferred.until_commit(insert, using=self.session.alias, description=str(write))
-        deferred.job_ids = frozenset(write.ids)
+        deferred.job_ids, deferred.workflow_id = frozenset(write.ids), write.workflow_id
         return Insertion(results, deferred, is_debounced=write.is_debounced)
 
     def is_uncommitted(self, job_id: int) -> bool:
@@ -176,7 +176,7 @@ class _OutboxEnqueue:
             return None
         if deferred.is_done:
             return Insertion(self._results)
-        deferred.job_ids = frozenset(self._write.ids)
+        deferred.job_ids, deferred.workflow_id = frozenset(self._write.ids), self._write.workflow_id
         return Insertion(self._results, deferred, is_debounced=self._write.is_debounced)
 
     def _post_range(self, start: int, end: int) -> JoiningDeferred[list[Inserted]] | None:

@@ -21,7 +21,7 @@ from pydantic import Field
 
 from django_belay import approvals, client, failures
 from django_belay._actions import Item, Request, execute, find_dependents, plan
-from django_belay._api import access, admin_log, privacy
+from django_belay._api import access, admin_log, privacy, reach
 from django_belay._api.due_times import parse_new_deadline
 from django_belay._api.tags import lacks_tenant, list_tenant_names, resolve_tags
 from django_belay._api.waits import list_awaited_names
@@ -112,7 +112,8 @@ class Tools:
                 for permission in permissions:
                     self.require(permission)
                 wait_for_index(0.5)
-                return tool(*args, **kwargs)
+                with reach.every_schema():
+                    return tool(*args, **kwargs)
             except BelayError as error:
                 raise ToolError(str(error)) from error
             finally:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Final
 
+from django_belay._api import reach
 from django_belay._api.replay import build_services, check_compensations, replay_records
 from django_belay.contract.error_entry import TRACEBACK_BYTES
 from django_belay.contract.job import Job, Step
@@ -96,7 +97,7 @@ class ReleaseCheck:
         """Check the unfinished jobs of these kinds and their cleanups, or of all kinds if there are none."""
         # Aborted jobs come first, because a sweeper may enqueue their cleanup jobs meanwhile.
         self._check_aborted(kinds)
-        unfinished = JobFilter(states=INCOMPLETE)
+        unfinished = reach.narrow(JobFilter(states=INCOMPLETE))
         kinds = list(dict.fromkeys([*kinds, *(CLEANUP + kind.removeprefix(CLEANUP) for kind in kinds)]))
         for jobs in [replace(unfinished, kind=kind) for kind in kinds] or [unfinished]:
             for job in self._iter_jobs(jobs):

@@ -12,6 +12,7 @@ from django_belay.contract.job import JSON
 from django_belay.records.arguments import without_details
 from django_belay.records.reserved import (
     ADDED_KEY,
+    ALL_SCHEMAS_KEY,
     ANCESTORS_KEY,
     DEADLINE_KEY,
     SERIAL_HOLD_KEY,
@@ -23,7 +24,16 @@ from django_belay.records.reserved import (
 )
 
 _STATE: Final = frozenset(
-    {ADDED_KEY, DEADLINE_KEY, SERIAL_HOLD_KEY, SERIAL_TURN_KEY, SUCCESSION_KEY, TAGS_KEY, UNDOING_KEY}
+    {
+        ADDED_KEY,
+        ALL_SCHEMAS_KEY,
+        DEADLINE_KEY,
+        SERIAL_HOLD_KEY,
+        SERIAL_TURN_KEY,
+        SUCCESSION_KEY,
+        TAGS_KEY,
+        UNDOING_KEY,
+    }
 )
 _STATE_AND_BUDGETS: Final = _STATE | {ANCESTORS_KEY, SHARED_KEY}
 

@@ -215,6 +215,7 @@ _scope = partial(_declare, Place.SCOPE, kept=Lifetime.TTL)
 INBOX_SCOPE = _scope("$inbox", "An unread message.", Trait.ERASE_ROW, kept=Lifetime.RECIPIENT)
 RECEIPT_SCOPE = _scope("$receipt", "A message's idempotency key and its reply.", Trait.ERASE_PAYLOAD)
 SUBSCRIPTIONS = _scope("$waiters:<scope>:<signal>", "The ID of a waiting job.", kept=Lifetime.UNFINISHED)
+TENANT_SCOPE = _scope("$tenant:<schema>:<scope>", "A signal that a tenant sent to a scope.")
 RETRYING_SCOPE = _scope("$retrying", "A job that parked to retry a step.", kept=Lifetime.UNFINISHED)
 IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a signal that was sent to it.")
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
@@ -294,6 +295,9 @@ LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE
 SCHEMA_KEY = _meta("$schema", "With django-tenants, the job's schema, or null for the public one.")
 UNIDENTIFIED_KEY = _meta(
     "$unidentified", "Whether a job's keys leave out its `$schema`.", _HIDDEN, _NOT_FORKED
+)
+ALL_SCHEMAS_KEY = _meta(
+    "$all_schemas", "Whether a key of the job is `Shared` across schemas.", _HIDDEN, _NOT_FORKED
 )
 RETRIES_KEY = _meta("$retries", "Whether the call of a `django.tasks` task asks for retries.", _HIDDEN)
 TAGS_KEY = _meta("$tags", "For each name in `TAGS`, the digest of the job's value, or null.", _HIDDEN)

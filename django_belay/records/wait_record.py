@@ -6,6 +6,8 @@ sends, and the same transaction stores reserved signals that describe the wait:
 - ``WAIT_LIST``, in the job's scope, lists the awaited signals. It is meaningful only while the job is parked.
 - A *subscription* for each signal outside the scopes of the job and its workflow lets a sender find the job.
   Delivery deletes it, unless the job is frozen.
+
+Neither names the scopes of the job's tenant, which follow from its schema. See ``tenancy``.
 """
 
 from __future__ import annotations
@@ -19,14 +21,21 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, iso
-from django_belay.records.reserved import AWAIT, SUBSCRIPTIONS, WAIT_LIST
+from django_belay.records.reserved import AWAIT, SUBSCRIPTIONS, TENANT_SCOPE, WAIT_LIST
+from django_belay.records.tenancy import add_tenant_scopes
 
 # The name of the step that a wait records before it first parks, with its signal and its number.
 _WAIT_START = re.compile(rf"{re.escape(AWAIT)}(.*):(0|[1-9][0-9]{{0,8}}):until", re.DOTALL)
 
 
 def recorded_wait(
-    job_id: int, workflow_id: str | None, *, scope: str | None, name: str, newer_than: datetime | None
+    job_id: int,
+    workflow_id: str | None,
+    *,
+    scope: str | None,
+    name: str,
+    newer_than: datetime | None,
+    schema: str | None = None,
 ) -> Awaiting:
     """Rebuild a waiting job's ``Awaiting`` outcome from its await columns.
 
@@ -37,7 +46,7 @@ def recorded_wait(
     return Awaiting(
         scope=job_scope(job_id) if scope is None else scope,
         name=name,
-        read_scopes=read_scopes(job_id, workflow_id, scope),
+        read_scopes=add_tenant_scopes(read_scopes(job_id, workflow_id, scope), schema),
         newer_than=newer_than,
     )
 
@@ -51,19 +60,23 @@ def describe_wait(job_id: int, workflow_id: str | None, wait: Awaiting) -> Itera
     """Yield the scope, name and payload of each reserved signal that stores a wait for several signals."""
     yield job_scope(job_id), WAIT_LIST, encode_wait_list(wait)
     own = read_scopes(job_id, workflow_id)
-    scopes = {subscription_scope(scope, name) for scope, name, _ in wait.list_signals() if scope not in own}
+    scopes = {subscription_scope(scope, name) for scope, name, _ in _list_stored(wait) if scope not in own}
     yield from ((scope, str(job_id), {}) for scope in sorted(scopes))
+
+
+def _list_stored(wait: Awaiting) -> list[tuple[str, str, datetime | None]]:
+    return [signal for signal in wait.list_signals() if not signal[0].startswith(TENANT_SCOPE)]
 
 
 def encode_wait_list(wait: Awaiting) -> dict[str, JSON]:
     """Return the payload of ``WAIT_LIST``, which maps each name to a list of ``[scope, newer_than]``."""
     payload: dict[str, JSON] = {}
-    for scope, name, newer_than in wait.list_signals():
+    for scope, name, newer_than in _list_stored(wait):
         payload.setdefault(name, []).append([scope, newer_than and iso(newer_than)])
     return payload
 
 
-def decode_wait_list(payload: JSON) -> Awaiting | None:
+def decode_wait_list(payload: JSON, schema: str | None = None) -> Awaiting | None:
     """Rebuild a wait from the payload of ``WAIT_LIST``, or return ``None`` if there is none.
 
     Another SDK may prune the list. Such a job must be woken, so that it stores the list again.
@@ -71,7 +84,8 @@ def decode_wait_list(payload: JSON) -> Awaiting | None:
     waits = tuple(
         Awaiting(scope=scope, name=name, read_scopes=(), newer_than=parse_utc_timestamp(newer_than))
         for name, entries in (payload or {}).items()
-        for scope, newer_than in entries
+        for stored, newer_than in entries
+        for scope in add_tenant_scopes([stored], schema)
     )
     return replace(waits[0], others=waits) if waits else None
 

@@ -16,8 +16,7 @@ from django_belay._api.async_wrappers import make_async
 from django_belay.contract.job import NewJob
 from django_belay.contract.refusals import recurring
 from django_belay.contract.workflow_graph import check_ignore, topological_order
-from django_belay.db import storage_for_client
-from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
+from django_belay.exceptions import InvalidWorkflow
 from django_belay.jobs import JobFunction
 from django_belay.workflows._calls import AnyCall, Call, ForeignCall, as_call, call, call_kind
 from django_belay.workflows._handle import Group, WorkflowHandle, WorkflowStatus, check_text
@@ -166,9 +165,9 @@ class Workflow(Group):
 
 def get(workflow_id: str) -> WorkflowHandle:
     """Return the handle of an existing workflow, enqueued by any SDK, or raise ``WorkflowNotFound``."""
-    if not storage_for_client().storage.workflow_states(check_text("id", workflow_id)):
-        raise WorkflowNotFound(workflow_id)
-    return WorkflowHandle(workflow_id)
+    handle = WorkflowHandle(check_text("id", workflow_id))
+    handle.status()
+    return handle
 
 
 aget = make_async(get)

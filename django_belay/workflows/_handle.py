@@ -14,7 +14,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_belay import conf
-from django_belay._api import control, enqueue
+from django_belay._api import control, enqueue, reach
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.due_times import KEEP, to_new_deadline
 from django_belay._api.results import (
@@ -237,6 +237,7 @@ class WorkflowHandle:
         """
         if timeout is None:
             reject_wait_in_transaction()
+        self._require_reach()
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             if not self._is_unfinished():
                 return self.status()
@@ -249,6 +250,8 @@ class WorkflowHandle:
         """Async variant of ``wait()``. ``await handle`` is a shortcut for calling it without a timeout."""
         if timeout is None:
             await sync_to_async(reject_wait_in_transaction)()
+        if tenants.is_installed():
+            await sync_to_async(self._require_reach)()
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
@@ -309,6 +312,7 @@ class WorkflowHandle:
             A ``Controlled`` for each selected member, with dependencies first.
         """
         write = RetryWorkflow(self.id, bool(cancelled), bool(confirm), to_new_deadline(deadline))
+        self._require_reach()
         return control.submit(write, list, join=join)
 
     def signal(
@@ -330,14 +334,24 @@ class WorkflowHandle:
         return (name,)
 
     @releasing_connections()
+    def _require_reach(self) -> None:
+        if reach.hides_workflow(self.id):
+            raise WorkflowNotFound(self.id)
+
+    @releasing_connections()
     def _states(self) -> list[MemberState]:
+        if reach.get_tenant():
+            return [MemberState(job_id=row.id, name=row.wf_name, state=row.state) for row in self._rows()]
         states = storage_for_client().storage.workflow_states(self.id)
         if not states:
             raise WorkflowNotFound(self.id)
         return states
 
     def _rows(self) -> list[Job]:
-        return list_members(storage_for_client().storage, self.id)
+        rows = list_members(storage_for_client().storage, self.id)
+        if not all(map(reach.allows, rows)):
+            raise WorkflowNotFound(self.id)
+        return rows
 
     def _read_results(self, exclude: Collection[str] = ()) -> dict[str, JSON]:
         rows = [row for row in self._rows() if row.state == "succeeded" and row.wf_name not in exclude]
@@ -352,6 +366,7 @@ class WorkflowHandle:
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         action = action.clean()
         write = CancelWorkflow(self.id, action, list(keep))
+        self._require_reach()
         return control.submit(write, partial(control.follow_up, action), join=join)
 
     def _timeout_error(self, timeout: Duration | None) -> ResultTimeout:

@@ -1,10 +1,11 @@
 """Whose permissions count in a tenant's schema. tests/projects/ repeats this with django-tenants itself."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import User
+from django.contrib.auth.models import AnonymousUser, User
 from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.test import RequestFactory
@@ -45,16 +46,23 @@ def multi_type(*apps):
         ({"PUBLIC_SCHEMA_NAME": "north"}, True),
     ],
 )
-def test_permissions_count_unless_the_tenant_has_its_own(request_in_north, settings, changes, counts):
+def test_shared_permissions_count_for_the_tenants_own_jobs(request_in_north, settings, changes, counts):
     for name, value in changes.items():
         setattr(settings, name, value)
-    assert access.has_perm(request_in_north, "belay.view_job") is counts
+    is_public = "PUBLIC_SCHEMA_NAME" in changes
+    assert access.has_perm(request_in_north, "belay.view_job") is is_public
+    with nullcontext() if counts else pytest.raises(PermissionDenied):
+        assert access.require_perm_for_job(request_in_north, "belay.view_job") is is_public
+    request_in_north.user = AnonymousUser()
+    with pytest.raises(PermissionDenied):
+        access.require_perm_for_job(request_in_north, "belay.view_job")
 
 
 def test_tenant_with_its_own_users_and_shared_permissions(request_in_north, monkeypatch, settings):
     settings.TENANT_APPS = ["django.contrib.sessions"]
     monkeypatch.setattr(access, "settings", SimpleNamespace(AUTH_USER_MODEL="sessions.Member"))
-    assert not access.has_perm(request_in_north, "belay.view_job")
+    with pytest.raises(PermissionDenied):
+        access.require_perm_for_job(request_in_north, "belay.view_job")
 
 
 @pytest.mark.parametrize(("schemas", "counts"), [(["north"], True), (["*"], True), (["south"], False)])

@@ -44,6 +44,7 @@ from django_belay.records.reserved import (
 )
 from django_belay.records.shared_compensations import TO_RUN, find_shared_id, list_owned
 from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
+from django_belay.records.tenancy import add_tenant_scopes, get_schema
 from django_belay.utils.masking import MASK
 
 #: The columns of a job that require the permission ``view_job_payload``.
@@ -203,7 +204,7 @@ def _events(job_id: int, page: HistoryPage, before: int | None) -> list[Any]:
 
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
     """Return the job's published value and the most recent signals in the scopes that it can read."""
-    scopes = read_scopes(job.pk, job.workflow_id, job.await_scope)
+    scopes = add_tenant_scopes(read_scopes(job.pk, job.workflow_id, job.await_scope), get_schema(job.meta))
     rows = Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS)
     rows = rows.order_by(Case(When(name=STATE_SIGNAL, then=0), default=1), "-inserted_at")
     return read_signal_rows(rows, MAX_SIGNALS, with_payloads=with_payloads)
@@ -287,7 +288,9 @@ def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, 
     if source == "signal":
         scope, _space, signal = name.partition(" ")
         scope = unquote(scope)
-        scopes = Job.objects.filter(pk=job_id).values("await_scope") if scope == MASK else [scope]
+        scopes: Sequence[str] = [scope]
+        if scope == MASK and (job := Job.objects.filter(pk=job_id).only("await_scope", "meta").first()):
+            scopes = add_tenant_scopes(filter(None, [job.await_scope]), get_schema(job.meta))
         return Signal.objects.filter(scope__in=scopes, name=signal), "payload"
     if source in PAYLOADS:
         return Job.objects.filter(pk=job_id), source

@@ -34,6 +34,7 @@ from django_belay.explanation.values import decode
 from django_belay.records.fork import failed_steps, get_point
 from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, SLEEP, STATE_SIGNAL
 from django_belay.records.step_history import unwrap
+from django_belay.records.tenancy import to_public_scope
 
 from .messages import read_replies, read_unread
 from .queries import (
@@ -388,9 +389,8 @@ class Timeline:
         return TimelineEntry(key=key, tone="wait", text=text, payload=payload)
 
     def _mask_scope(self, scope: str) -> str:
-        if scope != self.job.await_scope:
-            return scope
-        return str(mask_keys(self.job, with_payloads=self.with_payloads)["await_scope"])
+        masked = str(mask_keys(self.job, with_payloads=self.with_payloads)["await_scope"])
+        return masked if to_public_scope(scope) == self.job.await_scope != masked else scope
 
     def _action(self, entry: Any) -> TimelineEntry:
         text = _attribute(entry, sanitize(entry.get_change_message()))

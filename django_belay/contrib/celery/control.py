@@ -14,7 +14,7 @@ from celery.platforms import signals as process_signals
 from kombu.matcher import match
 
 from django_belay import conf
-from django_belay._api import control
+from django_belay._api import control, reach
 from django_belay.bulk import BATCH
 from django_belay.contract.actions import Cancel, Reschedule
 from django_belay.contract.job import Job
@@ -111,6 +111,8 @@ class ControlMixin:
 def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> bool:
     """Mark a task as revoked, and return whether it is waiting to run."""
     now = conf.clock().now()
+    if reach.get_tenant() and (job := find_job(storage, task_id)) and not reach.allows(job):
+        return False
     storage.put_signal(unique_key(task_id), REVOKED, {"signal": signal_number}, now=now)
     job = find_job(storage, task_id)
     if job is None:

@@ -14,6 +14,7 @@ from celery.worker import control
 from django.db.models import Q
 
 from django_belay import conf, failures
+from django_belay._api import reach
 from django_belay._api.results import poll_delays
 from django_belay.contract.job import Job
 from django_belay.contrib.celery.current import derive_task_id, find_job, with_storage
@@ -125,7 +126,7 @@ def _build_stats(app: Celery, node: Node) -> dict[str, Any]:
 def _read_jobs() -> Any:
     registry.load()
     wait_for_index()
-    return failures.stored_jobs()
+    return reach.narrow_queryset(failures.stored_jobs())
 
 
 def find_due_tasks(app: Celery, queue: str) -> Any:

@@ -20,7 +20,7 @@ from celery.utils.saferepr import saferepr
 from kombu.exceptions import EncodeError
 
 from django_belay import conf
-from django_belay._api import results
+from django_belay._api import reach, results
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
@@ -32,6 +32,8 @@ from django_belay.contrib.celery.current import (
 )
 from django_belay.engine.run import expect_result
 from django_belay.exceptions import BelayError, PayloadErased
+from django_belay.records.reserved import SCHEMA_KEY
+from django_belay.records.tenancy import get_schema
 
 STATE, GROUP = "state", "group"
 MAX_REPR_LENGTH = 1024
@@ -95,6 +97,8 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             expect_result()  # The task may be polling ready().
         job = with_storage(lambda storage: find_job(storage, str(task_id)))
         stored = self._read(task_id, STATE)
+        if _is_hidden(str(task_id), job, stored):
+            job, stored = None, {}
         if not stored.get("overrides_job") and job is not None and _has_result(job):
             return dict(self.decode_result(job.result))
         meta = self.decode_result(_data(stored)) if stored.get("data") else {"status": states.PENDING}
@@ -117,12 +121,13 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
         return result
 
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
-        if not (stored := self._read(group_id, GROUP)):
+        if not (stored := self._read(group_id, GROUP)) or _is_hidden(group_id, None, stored):
             return None
         return {"result": result_from_tuple(self.decode(_data(stored))["result"], self.app)}
 
     def _delete_group(self, group_id: str) -> None:
-        with_storage(lambda storage: storage.clear_signal(unique_key(group_id), GROUP))
+        if self._may_change(group_id, GROUP):
+            with_storage(lambda storage: storage.clear_signal(unique_key(group_id), GROUP))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Store the result of a task that ignores results, because the chord waits for it."""
@@ -155,18 +160,36 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
 
     def _write(self, key: str, name: str, data: str | bytes, *, overrides_job: bool = False) -> None:
         """Store a value. Without ``overrides_job``, the result of the task's job takes precedence."""
+        if not self._may_change(str(key), name):
+            return
         payload = {
             "data": data if isinstance(data, str) else b64encode(data).decode(),
             "is_base64": not isinstance(data, str),
             "overrides_job": overrides_job,
+            **({SCHEMA_KEY: tenant} if (tenant := reach.get_tenant()) else {}),
         }
         with_storage(
             lambda storage: storage.put_signal(unique_key(key), name, payload, now=conf.clock().now())
         )
 
+    def _may_change(self, key: str, name: str) -> bool:
+        if reach.get_tenant() is None:
+            return True
+        return not _is_hidden(
+            key, with_storage(lambda storage: find_job(storage, key)), self._read(key, name)
+        )
+
     def _read(self, key: str, name: str) -> dict[str, Any]:
         signal = with_storage(lambda storage: storage.find_signal([unique_key(key)], name))
         return {} if signal is None else dict(signal.payload)
+
+
+def _is_hidden(key: str, job: Job | None, stored: dict[str, Any]) -> bool:
+    """Return whether a task or group is another tenant's. Without a job, it belongs to the schema that stored it."""
+    run, tenant = current_task_run.get(), reach.get_tenant()
+    if tenant is None or (run is not None and run.task_id == key):
+        return False
+    return not reach.allows(job) if job else get_schema(stored) not in (None, tenant)
 
 
 def _data(stored: dict[str, Any]) -> str | bytes:

@@ -53,6 +53,7 @@ from django_belay.records.deadlines import with_deadline
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
 from django_belay.records.reserved import (
+    ALL_SCHEMAS_KEY,
     INPUT_ORDER_KEY,
     INPUT_ZONES_KEY,
     RETENTION_KEY,
@@ -326,6 +327,8 @@ class RowBuilder:
     def _get_key(self, job: NewJob, name: str, option: KeyOption | None, value: dict[str, Any]) -> str | None:
         key = self._keys.get(name, option, value)
         self._check_key(job, name, key, value)
+        if key and SCHEMA_KEY in job.meta and not job.meta.get(ALL_SCHEMAS_KEY):
+            job.meta = {**job.meta, ALL_SCHEMAS_KEY: is_shared(option, "schemas")}
         return key
 
     def _check_key(self, job: NewJob, name: str, key: str | None, value: dict[str, Any]) -> None:

@@ -43,6 +43,7 @@ class JobFilter:
         tag_digests: Match jobs that have one of these digests for each name. ``bulk.where(tags=...)`` sets it.
         lacks_tags: Match jobs that were stored without one of these names of tags, and are not erased.
         tag_key_ids: ``lacks_tags`` also matches the jobs whose digest has a key other than these.
+        schema: Match the jobs of this tenant of django-tenants. In a tenant's schema, it is always that one.
     """
 
     ids: Collection[int] | None = None
@@ -56,6 +57,7 @@ class JobFilter:
     tag_digests: Mapping[str, Sequence[str]] | None = None
     lacks_tags: Sequence[str] | None = None
     tag_key_ids: Sequence[str] | None = None
+    schema: str | None = None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -64,7 +64,7 @@ class SignalStorage(Protocol):
         """Replace the logs of running jobs, ignoring lost leases. Skip locked jobs and return their IDs."""
 
     def clear_signal(self, scope: str, name: str) -> bool:
-        """Delete a signal and return whether it existed."""
+        """Delete a signal and return whether it existed. A tenant's scope includes its public form."""
 
     def clear_signal_in_run(
         self,

@@ -15,6 +15,7 @@ from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import LOG_SIGNAL, SIGNAL_POKE
+from django_belay.records.tenancy import to_public_scope
 from django_belay.records.unread_signals import find_unread
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
@@ -111,7 +112,8 @@ class SignalMixin(PinMixin):
         return [job_id for (job_id,) in _run_within(self.session, "put_logs", params, LOG_WAIT_S)]
 
     def clear_signal(self, scope: str, name: str) -> bool:
-        return (scope,) in self.session.run("clear_signal", {"scope": scope, "name": name})
+        cleared = self.session.run("clear_signal", {"scope": scope, "name": name})
+        return (scope,) in cleared or (to_public_scope(scope),) in cleared
 
     def clear_signal_in_run(
         self,

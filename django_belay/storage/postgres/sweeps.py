@@ -26,6 +26,7 @@ from django_belay.contract.names import parse_job_scope
 from django_belay.records.lines import get_line, get_serial_key, successor_key
 from django_belay.records.messages import Inbox, get_inbox_prefix
 from django_belay.records.reserved import DEBOUNCE_NEXT, SUCCESSOR
+from django_belay.records.tenancy import to_public_scope
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.session import Rows, Run
 
@@ -223,7 +224,8 @@ class PartialSweep(CompleteSweep):
         if not self._new_signals:
             return []
         scopes, names = map(list, zip(*self._new_signals, strict=True))
-        waiters = [job_id for (job_id,) in self._run("find_waiters", {"scopes": scopes, "names": names})]
+        params = {"scopes": list(map(to_public_scope, scopes)), "names": names}
+        waiters = [job_id for (job_id,) in self._run("find_waiters", params)]
         return [*map(parse_job_scope, scopes), *waiters]
 
     def _read_changes(self, statement: str) -> list[Any]:

@@ -42,16 +42,24 @@ def read_waits(run: Run, jobs: Sequence[JobRow]) -> dict[int, Awaiting | None]:
     """Rebuild the waits of the jobs whose await columns are set. A wait is ``None`` if its list is missing."""
     waits: dict[int, Awaiting | None] = {}
     if ids := [job.id for job in jobs if job.await_name == ANY_SIGNAL]:
-        waits = {pk: decode_wait_list(payload) for pk, payload in run("find_wait_lists", {"ids": ids})}
+        lists = run("find_wait_lists", {"ids": ids})
+        waits = {pk: decode_wait_list(payload, schema) for pk, payload, schema in lists}
     single = [job for job in jobs if job.await_name not in (None, ANY_SIGNAL)]
     steps: defaultdict[int, list[tuple[str, bytes | None]]] = defaultdict(list)
+    schemas: dict[int, str | None] = {}  # Another SDK's wait has no record, and reads no tenant's scope.
     if single:
-        for job_id, name, value in run("find_wait_records", {"ids": [job.id for job in single]}):
+        for job_id, name, value, schema in run("find_wait_records", {"ids": [job.id for job in single]}):
             steps[job_id].append((name, value))
+            schemas[job_id] = schema
     for job in single:
         name = str(job.await_name)
         newer_than = latest_newer_than(name, steps[job.id])
         waits[job.id] = recorded_wait(
-            job.id, job.workflow_id, scope=job.await_scope, name=name, newer_than=newer_than
+            job.id,
+            job.workflow_id,
+            scope=job.await_scope,
+            name=name,
+            newer_than=newer_than,
+            schema=schemas.get(job.id),
         )
     return waits

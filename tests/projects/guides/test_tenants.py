@@ -247,7 +247,7 @@ def check_access(guide):
         assert get_status(schema, "/admin/") == 200
         assert guide(f"'/admin/belay/' in browsers[{schema!r}].get('/admin/').text") == (status == 200)
     assert get_status("north", "/health/", "headers={'Authorization': 'Bearer secret'}") != 403
-    assert [get_status(schema, f"/own/{job_id}/") for schema in ("north", "south")] == [403, 200]
+    assert [get_status(schema, f"/own/{job_id}/") for schema in ("north", "south")] == [404, 200]
     action = f"{{'action': 'erase', '_selected_action': {job_id}}}"
     assert guide(f"browsers['north'].post('/admin/belay/job/', {action}).status_code") == 403
 

@@ -21,8 +21,9 @@ from django_belay.engine.durable.suspension import Wait, as_timeout
 from django_belay.engine.durable.waits.branch_starts import get_start
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.parsing.durations import Duration
-from django_belay.records.reserved import AWAIT, CLEAR, FAILED, FORCED_TIMEOUT, WOKE
+from django_belay.records.reserved import AWAIT, CLEAR, FAILED, FORCED_TIMEOUT, TENANT_SCOPE, WOKE
 from django_belay.records.step_history import await_step, await_until_step, clear_step, without_try
+from django_belay.records.tenancy import add_tenant_scopes, get_schema, to_public_scope, to_tenant_scope
 from django_belay.records.wait_record import parse_utc_timestamp, wait_record
 
 
@@ -71,7 +72,7 @@ class SignalWait(Wait[JSON]):
         self.signal = Awaiting(
             scope=names.job_scope(job.id) if scope is None else scope,
             name=name,
-            read_scopes=tuple(dict.fromkeys(scopes)),
+            read_scopes=add_tenant_scopes(scopes, get_schema(job_run.run.job.meta)),
             newer_than=newer_than,
         )
 
@@ -101,6 +102,10 @@ class SignalWait(Wait[JSON]):
     def find(self) -> WaitOutcome | None:
         """Return the signal that ends the wait, if it has arrived."""
         signal = _find(self._job_run, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
+        if signal and signal.scope.startswith(
+            TENANT_SCOPE
+        ):  # A later one from the public schema replaces it.
+            signal = _find(self._job_run, (self.signal.scope,), signal.name, signal.inserted_at) or signal
         if signal and signal.scope == names.job_scope(self._job_run.run.job.id):
             self.is_exclusive = True  # A continuation does not inherit a signal that a wait has recorded.
         if signal is None:
@@ -158,9 +163,10 @@ class SignalWait(Wait[JSON]):
         self.check_refused()
         outcome = _read_outcome(self._steps.history.steps[self.name])
         if outcome.inserted_at is None:
+            scopes = dict.fromkeys(map(to_public_scope, self.signal.read_scopes))
             raise SignalTimeout(
                 f"Job {self._job_run.run.job.id} timed out waiting for signal {self.signal.name!r} "
-                f"in {', '.join(self.signal.read_scopes)}."
+                f"in {', '.join(scopes)}."
             )
         return outcome.payload
 
@@ -221,6 +227,7 @@ def clear_signal(job_run: DurableRun, name: str, scope: str | None) -> bool:
 def _clear_once(job_run: DurableRun, step: str, scope: str | None, name: str) -> bytes:
     services, lease, sent_at = job_run.services, job_run.run.lease, _last_read(job_run.steps, name)
     target = names.job_scope(job_run.job.id) if scope is None else scope
+    target = to_tenant_scope(target, get_schema(job_run.run.job.meta))
 
     def clear(now: datetime) -> None:
         services.storage.clear_signal_in_run(lease, target, name, sent_at=sent_at, step=step, now=now)

@@ -18,6 +18,7 @@ from django_belay.contract.names import read_scopes
 from django_belay.contract.state import TERMINAL, State
 from django_belay.records.deadlines import get_deadline_ms
 from django_belay.records.lines import get_rank, get_serial_key, is_successor
+from django_belay.records.tenancy import add_tenant_scopes, get_schema
 
 from .finished import FinishedJob, FinishedJobs
 from .ready_queue import ReadyQueue, is_claimable
@@ -313,4 +314,5 @@ def list_awaited_signals(row: Row) -> list[tuple[str, str]]:
     name = row["await_name"]
     if name is None:
         return []
-    return [(scope, name) for scope in read_scopes(row["id"], row["workflow_id"], row["await_scope"])]
+    scopes = read_scopes(row["id"], row["workflow_id"], row["await_scope"])
+    return [(scope, name) for scope in add_tenant_scopes(scopes, get_schema(row["meta"]))]

@@ -20,6 +20,7 @@ from django_belay.records.lines import SERIAL_LINE
 from django_belay.records.messages import CONTINUED, Inbox, get_first_id, has_continued
 from django_belay.records.reserved import TAGS_KEY
 from django_belay.records.tags import TAG_SAMPLE, TagDigests, get_tags, has_tags, is_untagged
+from django_belay.records.tenancy import get_schema
 from django_belay.records.unfreezing import get_unfrozen_ms
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.base.declarations import read
@@ -296,6 +297,7 @@ def _matches_filter(row: Row, jobs: JobFilter) -> bool:
         and (jobs.kind is None or row["kind"] == jobs.kind)
         and (jobs.workflow_id is None or row["workflow_id"] == jobs.workflow_id)
         and (jobs.parent_id is None or row["parent_id"] == jobs.parent_id)
+        and (jobs.schema is None or get_schema(row["meta"]) == jobs.schema)
         and (jobs.since is None or row["inserted_at"] >= ceil_ms(jobs.since))
         and (not jobs.tag_digests or has_tags(get_tags(row["meta"]), jobs.tag_digests))
         and (

@@ -15,6 +15,7 @@ from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
 from django_belay.records.reserved import LOG_SIGNAL, STATE_SIGNAL, Lifetime, Place, select
+from django_belay.records.tenancy import to_public_scope
 from django_belay.storage.base import NewStep, StartResult
 from django_belay.storage.base.declarations import write
 from django_belay.storage.journal.state.tables import find_signal_job
@@ -115,7 +116,14 @@ class SignalOperations(StepOperations):
 
     @atomic("clear_signal")
     def clear_signal(self, txn: Transaction, scope: str, name: str) -> bool:
-        return delete_signal(txn, scope, name)
+        return self._clear(txn, scope, name, None)
+
+    def _clear(self, txn: Transaction, scope: str, name: str, sent_at: datetime | None) -> bool:
+        existed = False
+        for one in dict.fromkeys([scope, to_public_scope(scope)]):
+            if sent_at is None or self.find_signal([one], name, newer_than=sent_at) is None:
+                existed |= delete_signal(txn, one, name)
+        return existed
 
     @atomic("put_signal")
     def put_marks(self, txn: Transaction, scope: str, job_ids: Sequence[int], *, now: datetime) -> None:
@@ -143,8 +151,7 @@ class SignalOperations(StepOperations):
             return None
         if step is not None and self.find_step(lease.job_id, step) is not None:
             return None
-        is_newer = sent_at is not None and self.find_signal([scope], name, newer_than=sent_at) is not None
-        existed = not is_newer and delete_signal(txn, scope, name)
+        existed = self._clear(txn, scope, name, sent_at)
         if step is not None:
             add_steps(txn, lease.job_id, [NewStep(name=step, value=b"true" if existed else b"false")])
         return existed

@@ -20,6 +20,7 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.validation import MAX_INT4
 from django_belay.records import cancel_requests, wait_record
 from django_belay.records.reserved import AWAIT, CANCEL_SIGNAL, SIGNAL_POKE, WAIT_LIST
+from django_belay.records.tenancy import add_tenant_scopes, get_schema, to_public_scope
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
@@ -105,7 +106,8 @@ def wake(txn: Transaction, scope: str, name: str) -> list[int]:
         if row is None or row["state"] != "awaiting":
             continue
         if row["await_name"] == ANY_SIGNAL:
-            is_awaited = any(scope == entry[0] for entry in _get_wait_list(txn, job_id).get(name, ()))
+            listed = (entry[0] for entry in _get_wait_list(txn, job_id).get(name, ()))
+            is_awaited = scope in add_tenant_scopes(listed, get_schema(row["meta"]))
         else:
             is_awaited = (scope, name) in list_awaited_signals(row)
         if is_awaited:
@@ -116,12 +118,13 @@ def wake(txn: Transaction, scope: str, name: str) -> list[int]:
 
 def _take_subscribers(txn: Transaction, scope: str, name: str) -> list[int]:
     """Return the jobs that subscribe to a signal, and delete the subscriptions of those that aren't frozen."""
-    job_ids = []
+    job_ids, public = [], to_public_scope(scope)
     if (ANY_SIGNAL, ANY_SIGNAL) in txn.indexes.waiting:
-        for key in txn.memory.state.signals.list_keys(wait_record.subscription_scope(scope, name)):
+        for key in txn.memory.state.signals.list_keys(wait_record.subscription_scope(public, name)):
             job_id = names.parse_job_scope("job:" + key.partition("\0")[2])
             if job_id is not None and txn.get_state(job_id) != "paused":
-                txn.drop("signals", key)
+                if scope == public:  # Otherwise the job may be another tenant's.
+                    txn.drop("signals", key)
                 job_ids.append(job_id)
     return job_ids
 
@@ -154,12 +157,17 @@ def awaits_children(txn: Transaction, row: Row) -> bool:
 
 def get_wait(txn: Transaction, row: Row) -> Awaiting | None:
     """Reconstruct a job's signal wait, or return ``None`` if its list of signals is missing."""
-    name = str(row["await_name"])
+    name, schema = str(row["await_name"]), get_schema(row["meta"])
     if name == ANY_SIGNAL:
-        return wait_record.decode_wait_list(_get_wait_list(txn, row["id"]))
+        return wait_record.decode_wait_list(_get_wait_list(txn, row["id"]), schema)
     newer_than = get_newer_than(txn, row["id"], name)
     return wait_record.recorded_wait(
-        row["id"], row["workflow_id"], scope=row["await_scope"], name=name, newer_than=newer_than
+        row["id"],
+        row["workflow_id"],
+        scope=row["await_scope"],
+        name=name,
+        newer_than=newer_than,
+        schema=schema,
     )
 
 

@@ -11,6 +11,7 @@ SELECT {job}
    AND (%(kind)s::text IS NULL OR j.kind = %(kind)s::text)
    AND (%(workflow_id)s::text IS NULL OR j.workflow_id = %(workflow_id)s::text)
    AND (%(parent_id)s::bigint IS NULL OR j.parent_id = %(parent_id)s::bigint)
+   AND (%(schema)s::text IS NULL OR j.meta ->> '$schema' = %(schema)s::text)
    AND (%(since)s::timestamptz IS NULL OR j.inserted_at >= %(since)s::timestamptz)
    AND (%(before_id)s::bigint IS NULL OR j.id < %(before_id)s::bigint)
    AND (%(tag)s::text IS NULL OR {tag} = ANY (%(digests)s::text[]))

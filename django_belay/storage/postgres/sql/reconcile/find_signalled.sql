@@ -9,13 +9,15 @@ SELECT w.id, w.state, w.attempt, w.max_attempts, w.leased_by, w.lease_until, w.r
  WHERE w.id = ANY((SELECT %(ids)s::bigint[])::bigint[]) AND w.state || '' = 'awaiting'
    AND CASE WHEN w.await_name = '$any' THEN (
          SELECT list.payload IS NULL OR EXISTS (
-                  SELECT 1 FROM jsonb_each(list.payload) AS n(name, entries), jsonb_array_elements(n.entries) AS e
+                  SELECT 1 FROM jsonb_each(list.payload) AS n(name, entries), jsonb_array_elements(n.entries) AS e,
+                                unnest(ARRAY[e ->> 0, {tenant_prefix} || (e ->> 0)]) AS r(scope)
                    WHERE (SELECT s.inserted_at > (e ->> 1)::timestamptz OR e ->> 1 IS NULL
-                            FROM belay_signals AS s WHERE s.scope = e ->> 0 AND s.name = n.name))
+                            FROM belay_signals AS s WHERE s.scope = r.scope AND s.name = n.name))
            FROM (SELECT {wait_list} AS payload OFFSET 0) AS list)
        ELSE (
          SELECT true FROM belay_signals AS s
-          WHERE s.scope = ANY(ARRAY[w.await_scope, 'job:' || w.id, 'wf:' || w.workflow_id]) AND s.name = w.await_name
+          WHERE s.scope = ANY(ARRAY[w.await_scope, {tenant_prefix} || w.await_scope, 'job:' || w.id, 'wf:' || w.workflow_id])
+            AND s.name = w.await_name
           LIMIT 1)
        END
  ORDER BY w.id

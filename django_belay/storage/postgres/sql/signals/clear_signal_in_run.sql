@@ -12,14 +12,16 @@ WITH job AS MATERIALIZED (
    WHERE s.scope = ANY({cleared_scopes}) AND s.name = %(name)s::text
      AND s.inserted_at + interval '0' <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
   RETURNING s.scope
+), existed AS (
+  SELECT EXISTS (SELECT FROM cleared WHERE cleared.scope IN (%(scope)s::text, {public_scope}))
 ), noted AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
   SELECT job.id,
          {next_seq},
          %(step)s::text,
-         convert_to(CASE WHEN %(scope)s::text IN (TABLE cleared) THEN 'true' ELSE 'false' END, 'UTF8'),
+         convert_to(CASE WHEN (TABLE existed) THEN 'true' ELSE 'false' END, 'UTF8'),
          0, 0, %(now)s::timestamptz
     FROM job
    WHERE %(step)s::text IS NOT NULL
 )
-SELECT EXISTS (SELECT 1 FROM job), %(scope)s::text IN (TABLE cleared)
+SELECT EXISTS (SELECT 1 FROM job), (TABLE existed)

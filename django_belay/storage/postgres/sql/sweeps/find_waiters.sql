@@ -1,4 +1,5 @@
 -- find_waiters · belay_jobs_await_wake_idx, belay_x_jobs_open_members_idx, belay_signals primary key
+-- The scopes are in their public form.
 -- Return the IDs of the jobs that may be waiting for the signals: those parked on a signal's scope, the members of
 -- its workflow, and its subscribers. The conditions are written as in _waiters, to use the same indexes.
 SELECT waiter.id
