@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django_belay import signals
@@ -19,12 +20,14 @@ from django_belay._api.outcome_signals import (
 from django_belay._api.privacy import is_sensitive_in_step
 from django_belay._compat import django_values
 from django_belay._compat.django import has_receivers
+from django_belay.conf import tenants
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
 from django_belay.db.instances import describe_instance, load_instance
 from django_belay.db.step_callbacks import watch_callbacks
 from django_belay.db.step_transactions import connections_need_reset, find_block, watch_transactions
+from django_belay.db.transactions import close_own_connections
 from django_belay.engine.hooks import Hooks, StoredOutcome
 from django_belay.engine.telemetry import call_hook, outcome_name
 from django_belay.records.run_rules import SITE_URLS
@@ -35,7 +38,8 @@ if TYPE_CHECKING:
 
 def project_hooks() -> Hooks:
     """Return the hooks from which workers, sweepers, ``drain()`` and replays derive their own."""
-    return Hooks(
+    hooks = Hooks(
+        user_thread_ended=close_own_connections,
         job_started=_started,
         job_finished=_finished,
         wants_start=lambda: has_receivers(signals.job_started),
@@ -53,6 +57,11 @@ def project_hooks() -> Hooks:
         load_instance=load_instance,
         connections_need_reset=connections_need_reset,
     )
+    if not tenants.has_schemas():
+        return hooks
+    from django_belay.conf.job_schemas import bind_schema, enter_schema, get_callers_schema
+
+    return replace(hooks, bind_schema=bind_schema, get_schema=get_callers_schema, enter_schema=enter_schema)
 
 
 def _started(context: JobContext) -> None:

@@ -218,12 +218,16 @@ def worker_options() -> WorkerOptions:
     config = get()
     middleware = tuple(import_callable("MIDDLEWARE", path) for path in config.middleware_paths)
     middleware = (restore_locale, *middleware) if config.carry_locale else middleware
+    if tenants.has_schemas():
+        from django_belay.conf.job_schemas import run_in_schema
+
+        middleware = (run_in_schema, *middleware)
     values = {field.name: getattr(config, field.name) for field in fields(BaseSettings)}
     values["step_defaults"] = step_defaults(config)
     return WorkerOptions(
         **values,
         queues=served_queues(config),
-        middleware=(tenants.run_in_schema, *middleware) if tenants.has_schemas() else middleware,
+        middleware=middleware,
         meta_sources=meta_sources(),
         naive_zone=None if settings.USE_TZ else get_default_timezone(),
     )

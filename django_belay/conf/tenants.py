@@ -1,14 +1,13 @@
 """Read and switch the schemas of django-tenants, without importing that package.
 
-``capture_schema()`` and ``run_in_schema()`` are the first ``META`` function and the outermost middleware of a
-project that uses it.
+``capture_schema()`` is the first ``META`` function of a project that uses it. ``job_schemas.py`` has its middleware.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.apps import AppConfig, apps
 from django.conf import settings
@@ -16,12 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay.contract.job import JSON
-from django_belay.exceptions import ConfigurationError
 from django_belay.records.reserved import SCHEMA_KEY
-from django_belay.records.tenancy import get_schema
-
-if TYPE_CHECKING:
-    from django_belay.engine.contexts.sync_context import CallNext
 
 
 def is_installed() -> bool:
@@ -65,22 +59,6 @@ def add_schema(options: Mapping[str, Any], schema: str) -> dict[str, Any]:
     return {**options, "meta": {**meta, SCHEMA_KEY: None if schema == get_public_schema() else schema}}
 
 
-def run_in_schema(context: Any, call_next: CallNext) -> Any:
-    """Run a job in the schema that enqueued it. The jobs of a chunk all have the same one."""
-    job = context.jobs[0] if hasattr(context, "jobs") else context.job
-    schema = get_schema(job.meta)
-    with use_schema(None):
-        if schema is not None:
-            connection: Any = connections[get_alias()]
-            was_connected = connection.connection is not None
-            tenant = _load_tenant(schema)
-            # In a worker, a job that makes no queries must not count against JOB_CONNECTIONS.
-            if not was_connected and hasattr(connection, "_belay_binding"):
-                connection._belay_binding.release()
-            connection.set_tenant(tenant)
-        return call_next(context)
-
-
 @contextmanager
 def use_schema(schema: str | None) -> Iterator[None]:
     """Switch to a schema without a query. On exit, undo that and any switch that the block has made."""
@@ -94,18 +72,6 @@ def use_schema(schema: str | None) -> Iterator[None]:
         yield
     finally:
         connection.set_tenant(*previous)
-
-
-def _load_tenant(schema: str) -> Any:
-    """Return a schema's tenant. PostgreSQL would silently use the public tables in place of a missing schema."""
-    model = apps.get_model(getattr(settings, "TENANT_MODEL"))  # noqa: B009 - unknown to the type checker
-    tenant = model._default_manager.using(get_alias()).filter(schema_name=schema).first()
-    with connections[get_alias()].cursor() as cursor:
-        cursor.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", [schema])
-        if tenant is None or cursor.fetchone() is None:
-            missing = "it has no tenant" if tenant is None else "it does not exist"
-            raise ConfigurationError(f"The job cannot run in its schema {schema!r:.80}, because {missing}.")
-    return tenant
 
 
 def is_shared_app(label: str) -> bool:

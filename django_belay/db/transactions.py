@@ -9,7 +9,7 @@ from contextvars import copy_context
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_belay._compat.django import is_test_block, list_test_blocks
+from django_belay._compat.django import is_test_block, list_connections, list_test_blocks
 from django_belay.exceptions import ConfigurationError
 
 # libpq's status of a failed transaction. A project without PostgreSQL may have no driver to import it from.
@@ -63,6 +63,13 @@ class CallersTransaction:
                 "must commit its own. Remove atomic=True: a step that writes inside an atomic() block is "
                 "committed with it."
             )
+
+
+def close_own_connections() -> None:
+    """Close the connections of a thread that is about to end, except those that it shares, as in a test."""
+    for connection in list_connections():
+        if connection.connection is not None and not connection.allow_thread_sharing:
+            connection.close()
 
 
 def call_in_thread[T](function: Callable[[], T]) -> Future[T]:

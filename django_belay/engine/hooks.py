@@ -66,6 +66,9 @@ class Hooks:
         after_job: Called in a thread after it has run job code or signal receivers.
         loop_resumed: Called in a thread when a job resumes an event loop that an earlier one left running there.
         thread_ended: Closes the calling thread's connections.
+        user_thread_ended: Like ``thread_ended``, for a thread that is not the engine's.
+        bind_schema: With django-tenants, returns a function that another thread can call in the calling job's schema.
+        get_schema: With django-tenants, returns the name of that schema, which ``enter_schema`` takes.
         job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
             duration. ``sys.exception()`` is the exception that ended the attempt.
         wants_start: Whether ``job_started`` has any effect. If not, an async job starts without a thread.
@@ -96,6 +99,10 @@ class Hooks:
     after_job: Callable[[], None] | None = None
     loop_resumed: Callable[[], None] = lambda: None
     thread_ended: Callable[[], None] | None = None
+    user_thread_ended: Callable[[], None] | None = None
+    bind_schema: Callable[[Callable[..., Any]], Callable[..., Any]] | None = None
+    get_schema: Callable[[], str | None] = lambda: None
+    enter_schema: Callable[[str | None], AbstractContextManager[object]] = lambda _: _NO_CONTEXT
     job_started: Callable[[JobContext], None] | None = None
     job_finished: Callable[[Job, StoredOutcome | None, float], None] | None = None
     wants_start: Callable[[], bool] = lambda: True

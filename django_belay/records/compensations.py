@@ -42,6 +42,8 @@ ENDED: Final = ABORT + "ended:"
 BLOCK_KEY: Final = "block"
 #: The key that is true in a later version of an undo, if no attempt with other arguments may have had an effect.
 SAME_KEY: Final = "same_arguments"
+#: The key of the django-tenants schema in which a declaration was made. Releases before 3.0 don't store it.
+SCHEMA_FIELD: Final = "schema"
 _VERSION: Final = re.compile(r"~([0-9]+)$")
 
 
@@ -76,6 +78,12 @@ def name_undo(call: str, undo: str) -> str:
 def find_undone_step(declaration: str) -> str | None:
     """Return the ``@step`` call that a declaration undoes, or ``None`` if ``ctx.on_abort()`` made it."""
     return declaration.removeprefix(UNDO).rpartition("/:")[0] if declaration.startswith(UNDO) else None
+
+
+def get_declared_schema(declaration: Step) -> str | None:
+    """Return the schema in which a compensation runs, or ``None`` for its job's."""
+    schema: str | None = read_value(declaration).get(SCHEMA_FIELD)
+    return schema
 
 
 def has_other_arguments(declaration: Step) -> bool:

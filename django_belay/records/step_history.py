@@ -63,6 +63,7 @@ class Header:
             later. The job observes that step after its last such marker.
         types: The types that JSON changes in a ``@step`` call's result. Only ``value_types.py`` reads them.
         duration_ms: How long the step's function ran. It is stored first, to be read without the value.
+        schema: With django-tenants, the schema in which the step was called. Releases before 3.0 don't store it.
         version: The version of the matching rules that wrote the record.
         unversioned_hashes: What earlier releases stored instead of ``hashes``.
     """
@@ -83,6 +84,7 @@ class Header:
     duration_ms: int | None = None
     version: int = VERSION
     unversioned_hashes: Mapping[str, list[str]] | None = None
+    schema: str | None = None
 
     def wrap(self, value: Any) -> dict[str, Any]:
         """Return the data to store for ``value``."""
@@ -114,6 +116,8 @@ class Header:
             fields["place"] = True
         if self.types:
             fields["types"] = self.types
+        if self.schema:
+            fields["schema"] = self.schema
         return {HEADER_MARKER: fields, "value": value}
 
 
@@ -184,6 +188,7 @@ def read_header(step: Step) -> Header | None:
         observed=tuple(fields["after"]) if "after" in fields else None,
         holds_place="place" in fields,
         version=fields.get("v", 1),
+        schema=fields.get("schema"),
     )
 
 

@@ -847,14 +847,14 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "tenants: a job enters its schema",
-        "conf/tenants.py",
+        "conf/job_schemas.py",
         "connection.set_tenant(tenant)",
         "pass",
         "tests/projects/test_tenants.py::test_recorded_enqueue_belongs_to_its_schema",
     ),
     Protection(
         "tenants: a missing schema fails the job",
-        "conf/tenants.py",
+        "conf/job_schemas.py",
         " or cursor.fetchone() is None",
         "",
         "tests/projects/test_tenants.py::test_job_fails_if_its_tenant_is_gone[DROP SCHEMA north CASCADE]",

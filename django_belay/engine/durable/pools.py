@@ -1,13 +1,14 @@
 """Attribute the calls in a ``ThreadPoolExecutor`` to the job that submitted them, and a thread to the job that started it.
 
 Threads do not inherit context variables, so ``submit()`` and ``start()`` are wrapped. The job's own variables are not passed on.
+The same wrappers pass on its django-tenants schema, and close a thread's connections when it ends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from threading import Lock, Thread
@@ -18,6 +19,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync
 
 from django_belay._compat import cpython
+from django_belay._compat.thread_pools import bind_pool_calls, is_pool_thread
 from django_belay.engine.caller.current import (
     PoolTask,
     current_job_run,
@@ -37,16 +39,27 @@ from django_belay.engine.caller.threads import Starter, Threads, find_starter, s
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.interrupts import call_for_handler, is_handling_interrupt
 from django_belay.engine.durable.tasks import find_sequence
+from django_belay.engine.hooks import Hooks
 from django_belay.engine.run import Run, active_run, current_run
+from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Interrupt
 from django_belay.records.step_history import join_path
 
 _lock = Lock()
+_hooks = Hooks()
+
+
+def track_pools(hooks: Hooks) -> None:
+    """Wrap ``ThreadPoolExecutor.submit()`` and the creation and start of a ``Thread``, unless that has been done."""
+    global _hooks
+    _hooks = hooks
+    _patch()
+    if hooks.bind_schema:
+        bind_pool_calls(hooks.bind_schema)
 
 
 @cache
-def track_pools() -> None:
-    """Wrap ``ThreadPoolExecutor.submit()`` and the creation and start of a ``Thread``, unless that has been done."""
+def _patch() -> None:
     thread_init, thread_start = Thread.__init__, Thread.start
     executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
@@ -57,6 +70,8 @@ def track_pools() -> None:
             if is_handling_interrupt():
                 function = partial(call_for_handler, function)
             function = partial(_call, run, task, _list_handling(), function)
+        if _hooks.bind_schema and cpython.runs_in_this_interpreter(self):
+            function = _hooks.bind_schema(function)
         future = executor_submit(self, function, *args, **kwargs)
         if task:
             task[0].calls.pool_calls.add(future)
@@ -76,9 +91,11 @@ def track_pools() -> None:
         if starter and self not in starters:
             is_daemon = starter.is_daemon or cpython.is_declared_daemon(self)
             starters[self] = starter._replace(is_daemon=is_daemon)
-            if not is_daemon:
-                # It must be a method, because Sentry's wrapper passes the thread to the underlying function.
-                vars(self)["run"] = MethodType(partial(_run, self.run), self)
+        if self.ident is None and not self.name.startswith("belay-"):  # The engine's threads serve all jobs.
+            bind = _hooks.bind_schema
+            run = bind(self.run) if bind and not is_pool_thread(self) else self.run
+            # It must be a method, because Sentry's wrapper passes the thread to the underlying function.
+            vars(self)["run"] = MethodType(partial(_run, run), self)
         thread_start(self)
 
     cpython.patch_executor_submit(submit)
@@ -86,10 +103,15 @@ def track_pools() -> None:
 
 
 def _run(run: Callable[[], None], thread: Thread) -> None:
-    """Run a job's thread, which ends without a traceback if the job is stopped."""
-    del vars(thread)["run"]
-    with suppress(Interrupt):
+    """Run a thread, and close its connections. A job's thread ends without a traceback if the job is stopped."""
+    vars(thread).pop("run", None)
+    try:
         run()
+    except Interrupt:
+        if thread not in starters or starters[thread].is_daemon:
+            raise
+    finally:
+        call_hook(_hooks.user_thread_ended)
 
 
 def joined(job_run: DurableRun) -> DurableRun:

@@ -105,7 +105,7 @@ class Runner:
     ) -> None:
         self._services = services
         if services.options.patch_stdlib:
-            track_pools()
+            track_pools(services.hooks)
         self._log = None
         if services.options.job_logs:
             self._log = log or LogWriter(services.storage, services.clock, services.options.encryption_keys)

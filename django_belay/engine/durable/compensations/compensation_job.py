@@ -26,7 +26,7 @@ from django_belay.exceptions import Cancel, Snooze
 from django_belay.inputs import InputCodec
 from django_belay.records.child_work import list_spawns
 from django_belay.records.cleanup import COMPENSATING, RETRIED_REASON, Cancellation
-from django_belay.records.compensations import get_recorded, list_compensations
+from django_belay.records.compensations import get_declared_schema, get_recorded, list_compensations
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.run_rules import read_rules
 from django_belay.records.step_history import read_value
@@ -56,14 +56,15 @@ def _compensate(**_input: Any) -> None:
     job_run.follow_url_rule(read_rules(steps) or ())  # An undo sees the URLs that its step saw.
     recorded = get_recorded(steps)
     for declaration in declarations:
-        call = resolve(job_run.services, declaration, recorded)
-        if isinstance(call, Mismatch):
-            raise job_run.calls.mismatch(call.error, call.difference)
-        function = partial(call.step, **call.arguments)
-        if iscoroutinefunction(call.step):
-            async_to_sync(_await)(function)
-        else:
-            function()
+        with job_run.services.hooks.enter_schema(get_declared_schema(declaration)):
+            call = resolve(job_run.services, declaration, recorded)
+            if isinstance(call, Mismatch):
+                raise job_run.calls.mismatch(call.error, call.difference)
+            function = partial(call.step, **call.arguments)
+            if iscoroutinefunction(call.step):
+                async_to_sync(_await)(function)
+            else:
+                function()
 
 
 async def _await(function: Callable[[], Any]) -> None:

@@ -7,7 +7,7 @@ from itertools import count, takewhile
 from typing import Any
 
 from django_belay.contract import encryption
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Step
 from django_belay.contract.json_value import dumps
 from django_belay.engine.caller import known_steps
 from django_belay.engine.contexts.compensation import Compensation
@@ -22,7 +22,9 @@ from django_belay.records.compensations import (
     COMPENSATION,
     DECLARED,
     FREEZES_KEY,
+    SCHEMA_FIELD,
     BlockResult,
+    get_declared_schema,
     get_ended_step,
     get_withdrawal,
     iter_versions,
@@ -45,7 +47,7 @@ def declare(
             value |= record_zones(
                 job_run, InputCodec.for_function(step, skip_first=None).bind(args, kwargs, name)
             )
-            declaration = _record(job_run, call, value)
+            declaration = _record(job_run, call, value | record_schema(job_run))
     return Compensation(job_run, declaration)
 
 
@@ -69,6 +71,17 @@ def record_zones(job_run: DurableRun, arguments: Mapping[str, Any]) -> dict[str,
     return {"zones": encrypt(job_run, zones, dumps(zones))} if zones else {}
 
 
+def record_schema(job_run: DurableRun) -> dict[str, JSON]:
+    """Return the field of a declaration that has the caller's django-tenants schema, if there is one."""
+    schema = job_run.services.hooks.get_schema()
+    return {SCHEMA_FIELD: schema} if schema else {}
+
+
+def is_in_schema(job_run: DurableRun, declaration: Step) -> bool:
+    """Return whether a declaration was made in the caller's schema, as far as it says."""
+    return get_declared_schema(declaration) in (None, job_run.services.hooks.get_schema())
+
+
 def decrypt(job_run: DurableRun, stored: JSON) -> JSON:
     return encryption.decrypt_if_needed(stored, job_run.services.options.encryption_keys)
 
@@ -85,7 +98,9 @@ def _match(job_run: DurableRun, step: str, input: JSON) -> tuple[str, str | None
                     legacy.report_missing_task(calls, path)
             return call, _find_repeat(job_run, call, input)
         result, is_equal = _get_block_result(job_run, record), _has_input(job_run, record, input)
-        if is_equal:
+        if is_equal and (
+            not calls.sequence.parents or is_in_schema(job_run, job_run.steps.history.steps[record])
+        ):
             return call, None if result == BlockResult.MIXED else record
         if not calls.sequence.parents:  # In a step, each attempt may have done different work to undo.
             break

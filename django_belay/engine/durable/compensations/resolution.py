@@ -16,7 +16,7 @@ from django_belay.engine.services import Services
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import read_signature
 from django_belay.inputs.zones import restore_zones
-from django_belay.records.compensations import find_undone_step
+from django_belay.records.compensations import find_undone_step, get_declared_schema
 from django_belay.records.step_history import read_value
 from django_belay.records.value_types import decode_result
 
@@ -40,10 +40,11 @@ def resolve(services: Services, declaration: Step, recorded: Mapping[str, Step])
     if step is None:
         return _missing(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
     try:
-        if undone := find_undone_step(declaration.name):
-            return _resolve_undo(services, step, call, recorded.get(undone))
-        input = decrypt_if_needed(call["input"], services.options.encryption_keys)
-        return Call(step, _add_zones(services, call, stored_arguments.decode(services, step, input)))
+        with services.hooks.enter_schema(get_declared_schema(declaration)):  # Decoding loads rows.
+            if undone := find_undone_step(declaration.name):
+                return _resolve_undo(services, step, call, recorded.get(undone))
+            input = decrypt_if_needed(call["input"], services.options.encryption_keys)
+            return Call(step, _add_zones(services, call, stored_arguments.decode(services, step, input)))
     except (InvalidInput, JsonError) as error:
         return Mismatch(error, f"The compensation {call['step']!r} no longer accepts its stored arguments.")
 

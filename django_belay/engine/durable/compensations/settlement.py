@@ -24,6 +24,7 @@ from django_belay.records.compensations import (
     WITHDRAWN,
     find_undone_step,
     get_call,
+    get_declared_schema,
     get_withdrawal,
     list_compensations,
 )
@@ -80,7 +81,8 @@ def _match(services: Services, undos: Sequence[Step], steps: Sequence[Step]) -> 
         header = read_header(step) if candidates else None
         if not (candidates and header and header.arguments is not None):
             continue
-        for undo in candidates:
+        # Equal arguments name other rows in another schema, so the calls in this one come first.
+        for undo in sorted(candidates, key=lambda one: one.schema not in (None, header.schema)):
             # A step that ran again after the call, as after a rollback, has done new work.
             is_earlier = order.get(undo.undone, order[get_call(undo.declaration.name)]) < order[name]
             if is_earlier and undo.has_arguments(header.arguments):
@@ -95,6 +97,7 @@ class _Undo:
     def __init__(self, services: Services, declaration: Step, records: Mapping[str, Step]) -> None:
         self._services, self.declaration, self._records = services, declaration, records
         self.undone = find_undone_step(declaration.name) or ""
+        self.schema = get_declared_schema(declaration)
         value = read_value(declaration)
         self._definition = known_steps.find_definition(known_steps.find_step(value["module"], value["step"]))
         record = records.get(self.undone) or records.get(FAILED + self.undone)

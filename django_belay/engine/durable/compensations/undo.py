@@ -56,6 +56,7 @@ def declare(
     wanted = {key: value for key, value in values.items() if key in parameters}
     input, data = stored_arguments.encode(job_run.services, undo, (), wanted, path=name, omit=[RESULT])
     call = name_undo(header.call, name)
+    place = {"module": undo.__module__, **compensations.record_schema(job_run)}
     # A step that is declared must start, and a cancellation must not come between a later step and a withdrawal.
     steps.defers_cancel = True
     with job_run.run.engine():
@@ -63,13 +64,15 @@ def declare(
             earlier = _find_latest(job_run, call)
             is_first = earlier is None or _had_no_effect(earlier, definition)
             is_equal = bool(
-                earlier and compensations.decrypt(job_run, read_value(earlier)["arguments"]) == input
+                earlier
+                and compensations.decrypt(job_run, read_value(earlier)["arguments"]) == input
+                and compensations.is_in_schema(job_run, earlier)
             )
-            has_moved = earlier is not None and read_value(earlier)["module"] != undo.__module__
+            has_moved = earlier is not None and not place.items() <= read_value(earlier).items()
             if is_equal and not (is_first or has_moved or definition.no_effect_on):
                 return None
             value: dict[str, Any] = {
-                "module": undo.__module__,
+                **place,
                 "step": name,
                 "arguments": compensations.encrypt(job_run, input, data),
                 **compensations.record_zones(job_run, wanted),
@@ -181,10 +184,12 @@ def withdraw(
                 f"ctx.withdraw_undo() found no earlier call of {definition.name!r} with these arguments. "
                 "If another step made the call, withdraw the undo in that step."
             )
-        for call in calls:
-            declaration = _find_latest(job_run, name_undo(call, undo))
-            if declaration:  # Otherwise the step had no undo when it ran.
-                compensations.withdraw(job_run, declaration.name)
+        # A call has no declaration if the step had no undo when it ran.
+        declarations = list(filter(None, (_find_latest(job_run, name_undo(call, undo)) for call in calls)))
+        # Equal arguments name other rows in another schema.
+        here = [one for one in declarations if compensations.is_in_schema(job_run, one)]
+        for declaration in here or declarations:
+            compensations.withdraw(job_run, declaration.name)
 
 
 def _list_calls(job_run: DurableRun, definition: StepDefinition) -> Iterator[tuple[str, tuple[Any, Any]]]:

@@ -64,6 +64,7 @@ class IdentifiedCall:
             header.instances,
             header.changes,
             header.has_read_key,
+            schema=header.schema,
         )
 
     def create_policy(self) -> step_retries.RetryPolicy:

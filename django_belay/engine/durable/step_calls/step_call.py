@@ -81,6 +81,7 @@ def identify(
         watch = watch_arguments(job_run, name, definition.function, objects, ignored)
     hashes = watch.hashes if watch else None
     header = Header((*outer.parents, name), name, f"{outer.path}#{number}", batch, arguments, hashes)
+    header.schema = job_run.services.hooks.get_schema()
     key = CallKey(job_run, calls, definition, outer, header, occurrence)
     call = IdentifiedCall(job_run, calls, definition, name, outer, header, key, invocation, values, watch)
     _announce(call, history, limit)
