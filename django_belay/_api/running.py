@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from django_belay._api.divergences import accept as accept_divergence
@@ -70,6 +71,7 @@ def call_step(
     kwargs: dict[str, Any],
 ) -> Any:
     """Run or replay a call of a ``@step`` function in a job. For an async step, return a coroutine that does."""
+    called_at = monotonic()
     signature, parameters = definition.signature, definition.simple_parameters
     ignored, timeout = definition.ignored, definition.retries.timeout
     try:
@@ -89,6 +91,7 @@ def call_step(
     except Exception as failure:
         job_run.run.note_engine_error(failure)
         raise
+    call.calls.steps.exclude_from_gap(monotonic() - called_at)
     if timeout is not None:
         timed = await_with_timeout if definition.is_async else partial(call_with_timeout, job_run)
         body = partial(timed, body, timeout, call.get_waited_s)

@@ -59,7 +59,7 @@ class Executor:
         self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
         self.isolation: IsolatedExecutor | None = None  # If None, isolated jobs run in threads.
-        self.successors = Successors(on_empty=slots.poke)
+        self.successors = Successors(services, slots, acks)
         self._async_runs: dict[LeaseKey, AsyncRun] = {}
         self.event_loop = AsyncExecutor(
             services, runner, on_finished=self._on_finished, on_error=self._on_error

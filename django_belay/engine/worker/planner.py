@@ -22,7 +22,6 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
-from django_belay.engine.worker.successors import ClaimAhead
 from django_belay.exceptions import Contended
 from django_belay.storage.base import ClaimRound, Demand, LimitedDemand
 
@@ -102,14 +101,12 @@ class Planner:
         *,
         slots: Slots,
         chunks: ChunkCollector,
-        ahead: ClaimAhead,
         incarnation: str,
     ) -> None:
         self._services = services
         self._executor = executor
         self._slots = slots
         self._chunks = chunks
-        self._ahead = ahead
         self.incarnation = incarnation
         self.rounds = 0
 
@@ -204,7 +201,7 @@ class Planner:
     def _take_shares_ahead(self, active: Sequence[str]) -> dict[str, int]:
         return {
             queue: share
-            for queue, share in self._ahead.take_due().items()
+            for queue, share in self._executor.successors.take_due().items()
             if queue in active
             and not self.queues[queue].limits.is_limited
             and self._slots.running.get(queue, 0) <= self.concurrency[queue]  # It may have been lowered.

@@ -416,7 +416,7 @@ class WorkerProcess:
                 return False
             self.executor.start_queued()
             if not self._claim_loop.is_alive:
-                self.producer.ahead.release_overdue(timeout_s=0)
+                self.executor.successors.release_overdue(timeout_s=0)
                 self.producer.start_due(all_=True)
                 self._report_occupied_slots()
                 if self._deadline == math.inf and not self._once:

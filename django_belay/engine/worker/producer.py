@@ -4,8 +4,8 @@ The loop works in rounds. In each, ``Planner`` divides the free slots, and the l
 same storage call usually writes the simple acks and the logs of the jobs that have finished.
 
 A claim costs almost as much for one job as for ten, so the next round waits until few claimed jobs are unstarted. It
-then waits for the event that makes it worthwhile: a free slot if there is a backlog, and otherwise a notification or
-the next poll.
+then waits for the event that makes it worthwhile: room if there is a backlog, and otherwise a notification or the next
+poll. Room is a free slot or, for short Celery tasks, a place among the ``Successors``.
 
 A *limited* queue has a limit that all workers share, such as a rate limit. A claim from it takes the queue's
 lock, so one storage call claims from at most one limited queue. The same call claims from all unlimited queues,
@@ -49,7 +49,6 @@ from django_belay.engine.worker.held_slot_monitor import HeldSlotMonitor
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.planner import THROTTLE_PAUSE_S, Planner, Round
 from django_belay.engine.worker.slots import Slots
-from django_belay.engine.worker.successors import ClaimAhead
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.records.lines import get_line, get_serial_key
@@ -107,10 +106,7 @@ class Producer:
 
         self.chunks = ChunkCollector(max_wait_s=options.lease_ttl.total_seconds() / 2)
         self._successors = executor.successors
-        self.ahead = ClaimAhead(services, self._successors, slots, acks)
-        self.planner = Planner(
-            services, executor, slots=slots, chunks=self.chunks, ahead=self.ahead, incarnation=incarnation
-        )
+        self.planner = Planner(services, executor, slots=slots, chunks=self.chunks, incarnation=incarnation)
         self._held_slots = HeldSlotMonitor(services, self.planner, slots, self._is_blocked)
 
         # Outages.
@@ -121,12 +117,12 @@ class Producer:
 
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
-        self.ahead.release_overdue()
+        self._successors.release_overdue()
         self._apply_releases()
         self._start_successors()
         self.start_due()
         free = self._count_free_slots()
-        has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self.ahead.list_due())
+        has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._successors.list_due())
         if self._is_blocked() or not has_use_for_jobs:
             self._held_slots.free()
             self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
@@ -141,9 +137,7 @@ class Producer:
             return
         self._end_outage()
         self._held_slots.free()
-        self._executor.threads.wait_for_starts(MAX_STARTS_S)
-        if not self.ahead.list_due():
-            self._wait_after(round_)
+        self._wait_after(round_)
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume claiming from all queues in this process."""
@@ -188,7 +182,7 @@ class Producer:
 
         if round_.claimed or round_.skipped_due_jobs():
             durations_s = self._executor.isolation.durations_s if self._executor.isolation else {}
-            self.ahead.plan(round_.claimed, jobs, durations_s, is_backlog=round_.found_plain_backlog())
+            self._successors.plan(round_.claimed, jobs, durations_s, is_backlog=round_.found_plain_backlog())
         return round_
 
     def _apply_releases(self) -> None:
@@ -253,7 +247,7 @@ class Producer:
             self.planner.record_limited_claim(limited, has_jobs=limited in counts)
         # If another claim is about to follow, it can write the acks of the jobs that finish meanwhile.
         has_more_jobs = limited in counts or any(round_.is_filled(queue) for queue in unlimited)
-        self._acks.set_deferring(has_more_jobs or bool(self.ahead.counts))
+        self._acks.set_deferring(has_more_jobs or bool(self._successors.room))
         self._start_claimed(claimed.jobs, round_.now, ahead=round_.ahead)
         return claimed
 
@@ -301,7 +295,7 @@ class Producer:
         while runs and self.planner.has_room(queue):
             self._start(runs.pop(0))
         self.start_due()
-        self.ahead.keep(queue, runs)
+        self._successors.add(queue, runs)
 
     def _start_successors(self) -> None:
         """Fill the free slots that no job has passed on."""
@@ -409,7 +403,10 @@ class Producer:
     # Waiting between rounds
 
     def _wait_after(self, round_: Round) -> None:
-        """Wait until another round is likely to start a job."""
+        """Wait until few claimed jobs are unstarted, and another round has room and is likely to find a job."""
+        self._executor.threads.wait_for_starts(MAX_STARTS_S)
+        if self._successors.list_due():
+            return
         found_jobs = bool(round_.claimed) or round_.skipped_due_jobs()
         self.is_idle = not found_jobs and not self._slots.total and not self._acks.pending
         if not found_jobs:
@@ -430,9 +427,11 @@ class Producer:
         filled_all_shares = all(round_.is_filled(queue) for queue in round_.requested)
         if filled_all_shares and self._count_free_slots() > 0:
             return
-        # Wait for a tenth of the backlog's running jobs, so that the next claim is not for one job of hundreds.
+        # Wait for some of the backlog's running jobs, so that the next claim is not for one job of hundreds. Steps
+        # are written in about three batches, and the other two keep the process busy.
+        parts = 3 if self._services.gate.is_in_use() else 10
         running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
-        self._pause(poll_s, completions=max(running // 10, 1))
+        self._pause(poll_s, completions=max(running // parts, 1))
 
     def _wait_after_empty_round(self) -> None:
         # A queue that is at a limit may have jobs although the round got none, so a free slot ends the wait.

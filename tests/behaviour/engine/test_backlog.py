@@ -87,6 +87,24 @@ def test_idle_process_sends_acks_beside_its_claims_as_one_group(
     assert read_logs(store, ids) == [[f"job {job_id}: hello"] for job_id in ids]
 
 
+@pytest.mark.parametrize(("is_writing", "completions"), [(False, 1), (True, 4)])
+def test_full_process_waits_for_more_slots_while_steps_are_written(make_child, is_writing, completions):
+    release = threading.Event()
+    worker = make_child(
+        lambda: release.wait(DEADLINE_S), queues={"default": QueueOptions(limit=12)}, concurrency=12
+    )
+    for _ in range(13):
+        worker.add()
+    with (
+        mock.patch.object(type(worker.process.producer._services.gate), "is_in_use", return_value=is_writing),
+        spy(worker.process.slots, "wait") as wait,
+    ):
+        worker.start()
+        eventually(lambda: wait.called)
+        release.set()
+    assert wait.call_args_list[0].kwargs == {"completions": completions}
+
+
 def test_large_result_does_not_delay_a_claim(make_child, store, long_deferral, busy_threads):
     with spy(store, "ack_and_claim") as claims:
         drain(make_child(lambda: "x" * acks.MAX_DEFERRED_BYTES, queues=ONE_SLOT), 3)
@@ -262,5 +280,5 @@ def test_job_that_running_jobs_wait_for_is_started(make_child):
 def test_queue_above_a_lowered_limit_claims_nothing_ahead(make_child, running, requested):
     process = make_child(lambda: None, queues={"default": QueueOptions(limit=2)}).process
     process.slots.take("default", running)
-    process.producer.ahead.counts = {"default": 4}
+    process.executor.successors.room = {"default": 4}
     assert process.producer.planner.plan_round(0).requested == requested

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from django_belay import step
+from django_belay._api import running
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
 from django_belay.contract.money import Cost
@@ -131,7 +133,7 @@ def reusing(store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch) ->
     spy: Any = StorageSpy(store)
     bench = Workbench(spy, clock)
     bench.runner = Runner(replace(bench.services, reuses_status=True))
-    for module in (durable_run, steps):
+    for module in (durable_run, running, steps):
         monkeypatch.setattr(module, "monotonic", lambda: clock.now().timestamp())
     return bench
 
@@ -151,6 +153,33 @@ def test_consecutive_steps_reread_status_only_with_a_budget(reusing: Any, fields
     reusing.clock.advance(1)
     row = reusing.run()
     assert (row.state, reusing.storage.calls.count("get_run_status")) == ("succeeded", reads)
+
+
+@pytest.mark.parametrize(("slow_code", "reads"), [("engine", 0), ("job", 2)])
+def test_only_the_jobs_own_time_makes_a_step_reread_status(reusing, clock, monkeypatch, slow_code, reads):
+    def take_time(code):
+        if code == slow_code:
+            clock.advance(0.001)
+
+    def examine_slowly(*args):
+        take_time("engine")
+        return examine(*args)
+
+    @step
+    def double(number: int) -> int:
+        return 2 * number
+
+    def job():
+        for number in range(2):
+            take_time("job")
+            double(number)
+
+    examine = running.examine_arguments
+    monkeypatch.setattr(running, "examine_arguments", examine_slowly)
+    reusing.define(job)
+    reusing.add()
+    clock.advance(1)
+    assert (reusing.run().state, reusing.storage.calls.count("get_run_status")) == ("succeeded", reads)
 
 
 @pytest.mark.parametrize("when", ["before steps", "in step", "between steps", "slow claim", "slow write"])

@@ -100,10 +100,10 @@ class Worker:
         self.is_up, self.has_crashed = True, False
         self.on_started: Callable[[Run], None] = lambda run: None
         self.on_finished: Callable[[Run], None] = lambda run: None
-        self.successors = Successors(on_empty=self.slots.poke)
         self.threads = self
         self._tasks: set[asyncio.Task[None]] = set()
         acks: Any = _Acks(self._write)
+        self.successors = Successors(services, self.slots, acks)
         self._runner = Runner(services, acks.submit)
         self._async = AsyncExecutor(
             services, self._runner, on_finished=lambda run, acks: self._finish(run), on_error=self._fail

@@ -62,6 +62,7 @@ class Steps(StepCosts):
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         super().__init__(run, services, started)
         self._warned_of_transaction = False
+        self._engine_s = 0.0
         # For each record that depends on transactions: those that have not committed, and functions that
         # return whether each has rolled back.
         self._uncommitted: dict[str, set[WatchedTransaction]] = {}
@@ -98,6 +99,10 @@ class Steps(StepCosts):
         if not self._take_fresh_status():
             self.check_status()
 
+    def exclude_from_gap(self, seconds: float) -> None:
+        """Note time since the last status in which the engine has run, and not the job's code."""
+        self._engine_s += seconds
+
     def _take_fresh_status(self) -> bool:
         """Return whether this step boundary is already checked. A budget always requires a read (§8.2)."""
         checked, self._checked = self._checked, None
@@ -105,7 +110,7 @@ class Steps(StepCosts):
             return False
         requested_at, continued = checked
         return (
-            monotonic() - continued < STATUS_GAP_S
+            monotonic() - continued - self._engine_s < STATUS_GAP_S
             and abs(self._services.clock.now() - requested_at) < STATUS_MAX_AGE
             and not self._budgets.exist
         )
@@ -157,7 +162,7 @@ class Steps(StepCosts):
             with self.write_lock:
                 self._renew_place(step.name)
                 stored = self._after_write(step, self._write(step), decoded, header)
-            self._checked = (requested_at, monotonic())
+            self._engine_s, self._checked = 0.0, (requested_at, monotonic())
             return stored
 
     def _record_with(
