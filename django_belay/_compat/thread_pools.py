@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache, wraps
 from importlib.util import find_spec
-from itertools import repeat
+from itertools import chain, repeat
 from threading import Thread
 from typing import Any
 
@@ -40,15 +40,12 @@ def bind_pool_calls(bind: Bind) -> None:
             is_remote = isinstance(pool, Pool) and not isinstance(pool, ThreadPool)
             is_remote |= isinstance(pool, ThreadPoolExecutor) and not runs_in_this_interpreter(pool)
             for name in ("fn", "callback", "error_callback", *(() if is_remote else ("func", "initializer"))):
+                value = values.get(name)
                 # The callback of asyncio.wrap_future() only wakes an event loop.
-                if (
-                    callable(value := values.get(name))
-                    and getattr(value, "__module__", "") != "asyncio.futures"
-                ):
+                if callable(value) and getattr(value, "__module__", "") != "asyncio.futures":
                     values[name] = bind(value)
             if path.startswith("imap"):  # A thread of the pool reads the iterable.
-                items = (item for outer in [values["iterable"]] for item in outer)
-                values["iterable"] = map(bind(next), repeat(items))
+                values["iterable"] = map(bind(next), repeat(chain(values["iterable"])))
             return original(*call.args, **call.kwargs)
 
         return wrapper

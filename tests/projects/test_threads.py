@@ -193,6 +193,14 @@ def test_threads_of_other_kinds_of_job_run_in_its_schema(project):
     def chunked(items: list[dict]):
         some_ways("chunk")
 
+    from tenant_schemas_celery.app import CeleryApp
+
+    app = CeleryApp(broker="memory://")
+
+    @app.task
+    def task():
+        some_ways("task")
+
     @job(max_attempts=1)
     def switches():
         with schema_context("south"):
@@ -200,10 +208,14 @@ def test_threads_of_other_kinds_of_job_run_in_its_schema(project):
         with schema_context("public"):
             some_ways("left")
     """
-    tenant_site.create(project, WAYS + SCHEMAS + jobs)
-    project.python("with schema_context('north'): isolated.enqueue(), chunked.enqueue(), switches.enqueue()")
+    tenant_site.create(project, WAYS + SCHEMAS + jobs, CELERY={"APP": "shop.jobs.app"})
+    project.python("""
+        with schema_context("north"):
+            isolated.enqueue(), chunked.enqueue(), task.delay(), switches.enqueue()
+    """)
     run(project, "worker")
-    notes = "chunk north True", "isolated north True", "left public False", "switched south False"
+    notes = [f"{kind} north True" for kind in ("chunk", "isolated", "task")]
+    notes += "left public False", "switched south False"
     assert sorted(project.notes()) == sorted(notes * 4)
 
 
