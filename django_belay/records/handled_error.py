@@ -33,6 +33,7 @@ class HandledError:
 
     Attributes:
         calls: The names of the handler's steps and spawns, in order.
+        own_calls: How many of those it made itself. The job made the others after it. Releases up to 2.0 left this out.
         is_complete: Whether ``calls`` lists them all. For a record of an earlier release, it has only the last one.
         can_force: Whether a retry by the job's ID may run the failed call again.
         fork_point: Otherwise, the call to fork from, if one is known.
@@ -41,6 +42,7 @@ class HandledError:
     """
 
     calls: Sequence[str] = ()
+    own_calls: int | None = None
     is_complete: bool = True
     can_force: bool = True
     fork_point: str | None = None
@@ -98,6 +100,12 @@ def is_accident(marker: Step | None) -> bool:
 def list_reopened(marker: Step) -> list[str] | None:
     value = read_value(marker)
     return value.get("reopened") if isinstance(value, dict) else None
+
+
+def list_repeated(marker: Step) -> Sequence[str]:
+    """Return the calls that run again after a retry by ID, if the job reaches them without an error."""
+    value = read_value(marker)
+    return value["calls"][: value["own_calls"]] if isinstance(value, dict) and value.get("own_calls") else ()
 
 
 def find_due_freeze(job_id: int, steps: Iterable[Step]) -> Step | None:

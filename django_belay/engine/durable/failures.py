@@ -20,7 +20,7 @@ from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.endings.accidents import is_decision, iter_failed_children, may_apply
 from django_belay.engine.endings.decision import Ending
 from django_belay.engine.endings.mismatches import find_difference
-from django_belay.engine.endings.outcomes import RECORDED_FAILURE
+from django_belay.engine.endings.outcomes import RECORDED_FAILURE, get_cause
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, Fail
 from django_belay.records.cleanup import HELD, UNDONE
@@ -110,13 +110,14 @@ class Failure:
         own = [
             name.removeprefix(HANDLER) for name in (entrances if isinstance(error, HandlerMissed) else later)
         ]
-        calls = [call for handler in handlers for call in handler.calls]
-        calls = list(dict.fromkeys([*calls, *(name for name in own if _is_call(name))]))
+        made = dict.fromkeys(call for handler in handlers for call in handler.calls)
+        calls = list(made | dict.fromkeys(name for name in own if _is_call(name)))
+        own_calls = len(calls if isinstance(error, HandlerMissed) else made)
         # The first record can follow the handler's withdrawal, or the failures of concurrent calls.
         before = list(takewhile(lambda name: not _is_call(name), reversed(names[: len(names) - len(later)])))
         has_withdrawn = any(name.startswith(WITHDRAWN) for name in (*later, *(before if entrances else ())))
         has_child = any(name.startswith((SPAWN, CALLED)) for name in (*calls, *own))
-        handled = HandledError(calls=calls[:_MAX_CALLS], is_decision=self._is_decision())
+        handled = HandledError(calls=calls[:_MAX_CALLS], own_calls=own_calls, is_decision=self._is_decision())
         earlier = [self._calls.history.steps[name] for name in names[: len(names) - len(later)]]
         if has_withdrawn or has_child or calls_undo((*calls, *later), earlier):
             handled = replace(handled, can_force=False, fork_point=self._find_fork_point(failures, calls))
@@ -139,7 +140,7 @@ class Failure:
 
     def _list_child_failures(self, failures: Collection[BaseException] = ()) -> list[str]:
         """Return the records of the waits whose failed child jobs are in the error, which a wait may have returned."""
-        errors = (self._error, self._error.__cause__ or self._error, *failures)
+        errors = (self._error, get_cause(self._error) or self._error, *failures)
         child_ids, records = self._calls.numbering.spawn_of_child, self._calls.history.steps
         ids = {child.job_id for one in errors for child in iter_failed_children(one, child_ids)}
         parts = [name for name in list(records) if name.startswith(CHILD_FAILURES)] if ids else []

@@ -10,7 +10,7 @@ from typing import Literal
 from django_belay._compat.debugger import is_debugger_exit
 from django_belay.contract.backoff import retry_delay
 from django_belay.contract.envelope import EnvelopeError
-from django_belay.contract.error_entry import error_entry, named_entry
+from django_belay.contract.error_entry import error_entry, named_entry, step_field
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.refusals import is_recurring
 from django_belay.engine.endings.exits import is_successful_exit
@@ -112,6 +112,15 @@ def list_leaves(error: BaseException) -> list[BaseException]:
     return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
 
 
+def get_cause(error: BaseException) -> BaseException | None:
+    """Return an exception's cause. A handler's own ``RetryAfter`` asks to retry the error that it handles."""
+    handled = error.__context__
+    if error.__cause__ is not None or handled is None or not isinstance(error, RetryAfter):
+        return error.__cause__
+    own, failed = (step_field(one).get("steps", []) for one in (error, handled))
+    return handled if failed[: len(own)] == own else None  # Otherwise a step of the handler has raised it.
+
+
 def iter_causes(error: BaseException | None, *, with_contexts: bool = False) -> Iterator[BaseException]:
     """Yield an exception, its members and its causes, at any depth."""
     pending, seen = [error], {id(None)}
@@ -120,7 +129,7 @@ def iter_causes(error: BaseException | None, *, with_contexts: bool = False) -> 
             seen.add(id(one))
             yield one
             pending += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-            pending += (one.__cause__, one.__context__ if with_contexts else None)
+            pending += (get_cause(one), one.__context__ if with_contexts else None)
 
 
 def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:

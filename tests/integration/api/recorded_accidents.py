@@ -136,6 +136,12 @@ async def child_in_task(ctx):
     await task
 
 
+def list_repeated(shape):
+    """Return the handler's work that a retry by ID does again, because the shape also does it without an error."""
+    shapes = (in_finally, in_with, has_bug, nested, parks, suppresses_later_failure, waits_for_child)
+    return ["after"] if shape in shapes else []
+
+
 def paid(shape):
     """Return a job that has work to undo, and that makes another call after those of a shape."""
 

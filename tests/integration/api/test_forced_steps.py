@@ -1,13 +1,25 @@
 """After a retry by ID, steps are numbered past those of the exception handler."""
 
 import asyncio
+from dataclasses import asdict
 
 import pytest
 
-from django_belay import step
+from django_belay import current_step, step
+from django_belay.engine.durable import failures
 from tests.integration.api import forced_retry_helpers, programs
 from tests.integration.api.forced_retry_helpers import deliver, with_several_calls
-from tests.integration.api.programs import ado, do, done, fail_once, finish, freezes, last_error, start
+from tests.integration.api.programs import (
+    ado,
+    do,
+    done,
+    fail_once,
+    finish,
+    freezes,
+    last_error,
+    reported,
+    start,
+)
 
 clock, fail = programs.clock, forced_retry_helpers.fail
 
@@ -51,9 +63,9 @@ def test_longer_handler_of_an_earlier_release_leads_to_a_fork(fail):
     assert (finish(handle.fork("do#2")), done) == ("succeeded", ["prepare", "error", "log", "done"])
 
 
-def test_same_call_after_the_handler_is_replayed():
+def test_same_call_after_the_handler_runs_again():
     (handle := start(lambda: [deliver(), do("error")])).retry()
-    assert (finish(handle), done) == ("succeeded", ["prepare", "error"])
+    assert (finish(handle), done) == ("succeeded", ["prepare", "error", "error"])
 
 
 @with_several_calls
@@ -101,16 +113,76 @@ def test_fallback_around_the_handler_is_replayed(fail):
     assert (finish(handle), done) == ("succeeded", ["first", "prepare", "error", "done"])
 
 
-def test_step_in_finally_does_not_run_again():
-    def main():
-        do("lock")
+@step
+def unlock():
+    done.append(current_step().idempotency_key)
+
+
+@step
+async def unlock_async():
+    done.append(current_step().idempotency_key)
+
+
+@pytest.mark.parametrize("work", [fail_once, step(max_attempts=1)(fail_once)], ids=["plain", "step"])
+@pytest.mark.parametrize("release", [unlock, step(name="outer")(lambda: unlock())], ids=["direct", "nested"])
+def test_step_in_finally_runs_again_once_with_its_key(work, release):
+    def main(ctx):
+        do("prepare")
+        try:
+            work()
+            do("more")
+        finally:
+            release()
+        ctx.sleep("pause", 1)
+        do("end")
+
+    (handle := start(main)).retry()
+    assert (finish(handle), done) == ("succeeded", ["prepare", done[1], "more", done[1], "end"])
+    assert reported() == ""
+
+
+def test_step_in_finally_runs_again_in_a_task():
+    async def reindex():
         try:
             fail_once()
         finally:
-            do("unlock")
+            await unlock_async()
+
+    async def main(ctx):
+        await asyncio.gather(reindex())
+        await ctx.sleep("pause", 1)
 
     (handle := start(main)).retry()
-    assert (finish(handle), done) == ("succeeded", ["lock", "unlock"])
+    assert (finish(handle), done) == ("succeeded", [done[0], done[0]])
+
+
+def test_named_step_in_finally_runs_again_after_the_last_retry():
+    def main(ctx):
+        try:
+            1 / (ctx.attempt // 3)
+        finally:
+            ctx.step("unlock", lambda: done.append(ctx.attempt))
+        ctx.sleep("pause", 1)
+
+    (handle := start(main)).retry()
+    assert (finish(handle), handle.retry().done) == ("failed", True)
+    assert (finish(handle), done) == ("succeeded", [1, 3])
+
+
+@pytest.mark.parametrize("is_atomic", [True, False], ids=["atomic", "stopped by 2.0"])
+def test_step_in_finally_that_cannot_run_again_is_reported(is_atomic, monkeypatch):
+    if not is_atomic:
+        monkeypatch.setattr(failures, "asdict", lambda handled: asdict(handled) | {"own_calls": None})
+
+    def main():
+        try:
+            fail_once()
+        finally:
+            step(name="credit", atomic=is_atomic)(lambda: done.append("credit"))()
+
+    (handle := start(main)).retry()
+    assert (finish(handle), done) == ("succeeded", ["credit"])
+    assert "'credit#1' was skipped" in reported()
 
 
 def test_steps_before_the_handler_must_still_match():

@@ -29,6 +29,7 @@ from tests.integration.api.recorded_accidents import (
     in_finally,
     in_manager,
     in_with,
+    list_repeated,
     names_step,
     nested,
     paid,
@@ -109,7 +110,10 @@ def test_job_whose_handler_called_a_step_is_frozen_until_it_is_resumed_by_its_id
     assert (rerun(handle), done) == ("paused", ["start", "after"])
     assert "handler_step" in handle.job.errors[-1]
     down.clear()
-    assert (rerun(handle), done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert (rerun(handle), done) == (
+        "succeeded",
+        ["start", "after", "ship", *list_repeated(SHAPES[name]), "end"],
+    )
     assert client.replay(handle.id).agrees
 
 
@@ -143,7 +147,10 @@ def test_resumed_job_survives_a_crash_at_every_call(name):
     down.clear()
     handle.retry()
     drain(with_scheduled=True, interrupt=True)
-    assert (handle.refresh().state, done) == ("succeeded", ["start", "after", "ship", "end"])
+    assert (handle.refresh().state, done) == (
+        "succeeded",
+        ["start", "after", "ship", *list_repeated(SHAPES[name]), "end"],
+    )
 
 
 def test_failed_call_keeps_its_idempotency_key():

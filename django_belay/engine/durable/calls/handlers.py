@@ -31,7 +31,7 @@ from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.endings.accidents import join_handler_steps
 from django_belay.engine.endings.mismatches import find_difference
-from django_belay.engine.endings.outcomes import iter_causes, list_leaves
+from django_belay.engine.endings.outcomes import get_cause, iter_causes, list_leaves
 from django_belay.engine.run import Halt
 from django_belay.exceptions import SignalTimeout
 from django_belay.records.reserved import FAILED, HANDLER, STARTED
@@ -168,6 +168,24 @@ class Handlers:
         handler.labels.add(label)
         handler.records.add(name)
 
+    def repeat(self, call: str, sequence: CallSequence, *, is_atomic: bool) -> None:
+        """After a retry by ID, let a handler's step run again if the job reaches it without an error, as in ``finally``.
+
+        It keeps its name, and so its idempotency key. An atomic step relies on its record instead of a key.
+        """
+        history = self._steps.history
+        is_finished = call in history.steps and FAILED + call not in history.steps
+        is_due = call in history.repeated or call in history.unknown_calls
+        if not (self._may_record and is_finished and is_due) or self.find(sequence):
+            return
+        if is_atomic or call not in history.repeated:
+            self._steps.divergences.warn(
+                f"Step {call!r} was skipped, because the job had called it after an error, before it was retried.",
+                "Check whether its work must be done again, as if it releases a lock.",
+            )
+        else:
+            history.reopen(call)
+
     def _may_return(self, entrance: Entrance, sequence: CallSequence) -> bool:
         """Return whether the caller may be in that handler, in which another thread or task has yet to make its call."""
         if entrance.is_direct and sequence.path == entrance.path and not sequence.is_threaded:
@@ -254,6 +272,6 @@ class Handlers:
         """
         if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
             return False
-        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in iter_causes(error.__cause__))
+        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in iter_causes(get_cause(error)))
         has_left_unrecorded = not all(one.has_record or step in one.calls for one in self.list_left(error))
         return is_replaced_timeout or has_left_unrecorded or bool(self.list_failures(error))

@@ -71,6 +71,8 @@ class History:
         forced_at: The index of the last such retry's marker, or -1.
         reusable: The bypassed calls that are replayed wherever the job makes them again. That is all of them, except
             under an old marker.
+        repeated: The finished steps of those handlers, until they have run again.
+        unknown_calls: The ``handler_calls`` of earlier releases, which didn't tell a handler's calls from later ones.
         stored_names: The records that must be stored under another name. See ``Reopened``.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
@@ -94,7 +96,7 @@ class History:
         self.position = self._observed = 0
         self.version: int | None = None
         reopened = Reopened(steps)
-        self.stored_names = reopened.stored_names
+        self.stored_names, self.repeated = reopened.stored_names, reopened.repeated
         for step in reopened.steps:
             header = self.headers[step.name] = read_header(step)
             self._index(step, header)
@@ -110,6 +112,7 @@ class History:
                         self.calls[header.position] = header
         self.bypassed: set[str] = set()
         self.handler_calls: set[str] = set()
+        self.unknown_calls: set[str] = set()
         self.optional: set[str] = set()
         self.forced_at = -1
         self.reusable: set[str] = set()
@@ -117,8 +120,8 @@ class History:
             self._read_forced_retry(name, following)
         self.loaded = len(self.headers)
         # Some records are not stored when the job observes them, such as a failure or a step in a transaction.
-        if self.place_markers:
-            self._sort({step: (marker, 1) for step, marker in self.place_markers.items()})
+        if places := self.place_markers | reopened.places:
+            self._sort({step: (marker, 1) for step, marker in places.items()})
         if self.placed:  # These may follow a step that has just been moved.
             self._sort(self.placed)
 
@@ -128,6 +131,7 @@ class History:
         names = self._names[: self.forced_at]
         handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
         self.handler_calls.update(handled.calls)
+        self.unknown_calls.update(handled.calls if handled.own_calls is None else ())
         records = self._list_records(handled.calls)
         start = next((i for i, name in enumerate(names) if name in records or name in following), len(names))
         optional = set(names[start:])
@@ -172,6 +176,12 @@ class History:
             )
         self.used.add(step.name)
         self._index(step, header)
+
+    def reopen(self, name: str) -> None:
+        """Forget the result of one of the ``repeated`` steps, and give its next one a new place in the order."""
+        self.repeated.remove(name)
+        del self.steps[name]
+        self._names[self._order.pop(name)] = self.stored_names[name]
 
     def _index(self, step: Step, header: Header | None) -> None:
         if step.name not in self._order:

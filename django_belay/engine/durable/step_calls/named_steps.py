@@ -192,6 +192,8 @@ class NamedCall:
         self._number, self._caller = self._count_try(), find_sequence(outer)
         path, records = name_try(name, self._number), self._steps.history.steps
         calls.note_call(name)
+        if name in self._steps.history.handler_calls:
+            calls.handlers.repeat(name, self._caller, is_atomic=self._atomic)
         calls.note_reached(path)
         sequence = calls.numbering.named.get(name)
         self._is_repeat = sequence is not None and sequence.path == path

@@ -58,6 +58,10 @@ class RecordedCall:
         """Note that the run has made the call, and check it against those of earlier runs."""
         self._steps.earlier_calls.note_step(self._call.name, self._call.outer)
         self._check_history()
+        if self._call.name in self._steps.history.handler_calls:
+            self._calls.handlers.repeat(
+                self._call.name, self._call.outer, is_atomic=self._call.definition.atomic
+            )
 
     def _check_history(self) -> None:
         """Stop the job if an earlier run made another call at this position, and report lesser differences."""
