@@ -12,6 +12,9 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from django.utils.asyncio import async_unsafe
+
+from django_belay._compat.cpython import find_running_loop
 from django_belay.conf import tenants
 from django_belay.contract.job import Job
 from django_belay.contract.names import parse_job_scope, parse_workflow_scope
@@ -42,7 +45,19 @@ def every_schema() -> Iterator[None]:
 
 def get_tenant() -> str | None:
     """Return the schema to which the caller is limited, if any."""
-    return None if is_unlimited.get() else tenants.get_current_schema()
+    if not tenants.is_installed() or is_unlimited.get():
+        return None
+    if find_running_loop():
+        from django_belay.conf.job_schemas import get_callers_schema  # Only a project with tenants loads it.
+
+        if schema := get_callers_schema():
+            return None if schema == tenants.get_public_schema() else schema
+    return _read_schema()
+
+
+@async_unsafe("Async code can't see the tenant's schema. Use the async variant, or sync_to_async().")
+def _read_schema() -> str | None:
+    return tenants.get_current_schema()
 
 
 def allows(job: Job) -> bool:

@@ -1,5 +1,6 @@
 """Whose permissions count in a tenant's schema. tests/projects/ repeats this with django-tenants itself."""
 
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -10,11 +11,17 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.test import RequestFactory
 
+from django_belay import client, conf
 from django_belay._api import access
 from django_belay.admin.base import PAGE_MODELS
 from django_belay.conf import tenants
+from django_belay.contract.outcome import Awaiting
 from django_belay.contrib.health import require_monitoring_access
 from django_belay.contrib.sse import event_stream, job_status
+from django_belay.management.mcp_server import Tools
+from django_belay.records.tenancy import to_tenant_scope
+from tests.admin.helpers import insert, run_action, user_with
+from tests.integration.manual_worker import run, storage
 
 AUTH = "django.contrib.auth"
 
@@ -100,6 +107,31 @@ def test_every_admin_url_rejects_a_tenants_user(request_in_north, model):
 def test_progress_views_reject_a_named_permission(request_in_north, view, options):
     with pytest.raises(PermissionDenied, match="TRUSTED_SCHEMAS"):
         view(request_in_north, 1, **options)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_trusted_users_reach_every_tenant_but_their_code_does_not(request_in_north, settings):
+    settings.BELAY = {**settings.BELAY, "TRUSTED_SCHEMAS": ["north"]}
+    pk, browser = insert(meta={"$schema": "south"}), user_with("view_job", "cancel_job")
+    assert client.find(pk) is None
+    run_action(browser, "cancel", pk)
+    assert b"cancelled" in job_status(request_in_north, pk).content
+    assert b"cancelled" in b"".join(event_stream(request_in_north, pk))
+    tools = Tools("staff")
+    assert "cancelled" in tools.wrap(tools.get_job, "view_job")(pk)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("with_payloads", [False, True])
+def test_page_shows_the_signals_of_the_jobs_tenant(with_payloads):
+    pk, scope = insert(meta={"$schema": "south"}), "private-scope"
+    run(Awaiting(scope=scope, name="paid", read_scopes=()))
+    for schema in "north", "south":
+        storage().put_signal(to_tenant_scope(scope, schema), f"from_{schema}", 1, now=conf.clock().now())
+    browser = user_with("view_job", *["view_job_payload"] * with_payloads)
+    page = browser.get(f"/admin/belay/job/{pk}/change/").text
+    assert set(re.findall("from_(north|south)", page)) == {"south"}
+    assert (scope in page) is with_payloads
 
 
 def test_monitoring_accepts_only_the_token(request_in_north):
