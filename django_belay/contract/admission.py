@@ -10,7 +10,7 @@ import json
 import math
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import queue_bucket, resource_bucket
@@ -37,6 +37,21 @@ class Rate:
     def bucket(self, queue: str) -> str:
         """Return the name of the counter that tracks usage of this rate limit."""
         return resource_bucket(self.resource) if self.resource is not None else queue_bucket(queue)
+
+    def get_room(self, spent: int) -> int:
+        """Return how many more jobs the limit admits after ``spent`` units."""
+        return max(self.allowed - max(spent, 0), 0) // max(self.estimate, 1)
+
+
+class Room(NamedTuple):
+    """How many more jobs a concurrency limit and a rate limit admit. For one that isn't set, that is ``MAX_COUNT``."""
+
+    concurrency: int
+    rate: int
+
+    @property
+    def jobs(self) -> int:
+        return min(self)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -80,6 +95,20 @@ class Limits:
             return self.global_limit
         return MAX_COUNT if self.fair else local_limit
 
+    def get_queue_room(self, *, running: int, spent: int) -> Room:
+        """Return the room under the limits on the whole queue, given its leased jobs and its used units."""
+        return Room(
+            MAX_COUNT if self.queue_limit is None else max(self.queue_limit - running, 0),
+            MAX_COUNT if self.rate is None or self.has_key_rates else self.rate.get_room(spent),
+        )
+
+    def get_key_room(self, *, running: int, spent: int, local_limit: int) -> Room:
+        """Return the room under the limits on one partition key, given its leased jobs and its used units."""
+        return Room(
+            MAX_COUNT if self.partition is None else max(self.get_key_limit(local_limit) - running, 0),
+            self.rate.get_room(spent) if self.rate and self.has_key_rates else MAX_COUNT,
+        )
+
     @property
     def is_limited(self) -> bool:
         """Whether any limit is set, in which case claims must hold the queue's lock (§6)."""
@@ -120,8 +149,7 @@ def admit_under_global_limit(limit: int, running: int, *, demand: int) -> int:
 
 def admit_under_rate(rate: Rate, used: WindowUsage, *, demand: int, now: datetime) -> int:
     """Return how many jobs, up to ``demand``, the rate limit allows to be claimed now."""
-    available = max(min(rate.allowed - units_spent(rate, used, now=now), rate.allowed), 0)
-    return min(demand, available // max(rate.estimate, 1))
+    return min(demand, rate.get_room(units_spent(rate, used, now=now)))
 
 
 def units_spent(rate: Rate, used: WindowUsage, *, now: datetime) -> int:

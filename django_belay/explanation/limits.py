@@ -8,11 +8,11 @@ from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
 from django_belay._api.timezones import to_utc
-from django_belay.contract.admission import Limits
+from django_belay.contract.admission import Room
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
-from django_belay.problems.rates import is_exhausted, read_units_spent
+from django_belay.problems.rates import read_units_spent
 from django_belay.registry import registry
 
 from .facts import JobFacts
@@ -31,11 +31,14 @@ def describe_obstacle(facts: JobFacts, style: Style) -> str:
             return _("The queue is paused, so no jobs will start.")
         if facts.is_unknown_kind:
             return style.format(_("No running worker of queue {queue} knows this kind of job."), queue=name)
-        if is_due and _is_at_concurrency_limit(job, info.effective, now):
+        if not is_due:
+            return ""
+        room = _find_room(job, info.effective, now)
+        if not room.concurrency:
             return style.format(_("Queue {queue} has reached its concurrency limit."), queue=name)
-        if is_due and _is_at_rate_limit(job, info.effective.limits):
+        if not room.rate:
             return style.format(_("Queue {queue} has reached its rate limit."), queue=name)
-        if is_due and info.effective.limits.fair:
+        if info.effective.limits.fair:
             return style.format(
                 _(
                     "Waiting for a worker on queue {queue}. Its keys take turns, so newer jobs may start first."
@@ -47,26 +50,24 @@ def describe_obstacle(facts: JobFacts, style: Style) -> str:
     return ""
 
 
-def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:
+def _find_room(job: Job, options: QueueOpts, now: datetime) -> Room:
+    """Return the room for a job under the limits of its queue and of its partition key."""
     limits, partition = options.limits, options.limits.partition
     running = (
         Job.objects.using(job._state.db).running().filter(queue=job.queue, lease_until__gt=now).order_by()
     )
-    if limits.queue_limit is not None and running.count() >= limits.queue_limit:
-        return True
+    key = partition.get_key(getattr(client.get_row(job.pk), partition.column)) if partition else ""
+    spent = 0
+    if limits.rate:
+        spent = read_units_spent({job.queue: limits.rate}, conf.clock().now(), key=key)[job.queue]
+    room = limits.get_queue_room(running=0 if limits.queue_limit is None else running.count(), spent=spent)
     if partition is None:
-        return False
+        return room
     keys = [partition.get_key(data) for data in running.values_list(partition.column, flat=True)[:MAX_LIMIT]]
-    own = partition.get_key(getattr(client.get_row(job.pk), partition.column))
     # Without a global limit, each key gets the queue's slots, and a whole chunk takes one.
     slots = options.limit[1] if options.limit else MAX_LIMIT
     chunk = definition.options.chunk if (definition := registry.find(job.kind)) else None
-    return keys.count(own) >= limits.get_key_limit(slots * (chunk.size if chunk else 1))
-
-
-def _is_at_rate_limit(job: Job, limits: Limits) -> bool:
-    if (rate := limits.rate) is None:
-        return False
-    key = limits.get_rate_key(client.get_row(job.pk)) if limits.has_key_rates else ""
-    spent = read_units_spent({job.queue: rate}, conf.clock().now(), key=key)
-    return is_exhausted(rate, spent[job.queue])
+    own = limits.get_key_room(
+        running=keys.count(key), spent=spent, local_limit=slots * (chunk.size if chunk else 1)
+    )
+    return Room(min(room.concurrency, own.concurrency), min(room.rate, own.rate))

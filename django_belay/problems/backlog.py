@@ -8,7 +8,7 @@ from datetime import datetime
 from django.db.models import Count
 
 from django_belay import conf
-from django_belay.contract.admission import MAX_COUNT, admit_under_global_limit
+from django_belay.contract.admission import MAX_COUNT
 from django_belay.db import storage_for_client
 from django_belay.failures import stored_jobs
 from django_belay.queues import QueueInfo
@@ -34,15 +34,10 @@ def find_backlog(
 ) -> Backlog:
     """Return the jobs of a queue that another worker could start now, if it had ``local_limit`` as its limit."""
     limits, count = info.effective.limits, 0 if info.is_paused else stats.ready
-    if limits.queue_limit is not None:
-        count = admit_under_global_limit(limits.queue_limit, leased, demand=count)
-    if limits.rate is not None and not limits.has_key_rates:
-        count = min(count, (limits.rate.allowed - max(rate_spent, 0)) // max(limits.rate.estimate, 1))
+    count = min(count, limits.get_queue_room(running=leased, spent=rate_spent).jobs)
     if count <= 0:
         return Backlog()
-    if limits.partition is None or not (
-        limits.has_key_rates or limits.get_key_limit(local_limit) < MAX_COUNT
-    ):
+    if limits.get_key_room(running=0, spent=0, local_limit=local_limit).jobs >= MAX_COUNT:
         return Backlog(count=count, since=stats.oldest_ready_at)
 
     storage, rates = storage_for_client().storage, conf.get().rates

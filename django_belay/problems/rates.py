@@ -35,11 +35,6 @@ def read_units_spent(rates: Mapping[str, Rate], now: datetime, *, key: str | Non
     }
 
 
-def is_exhausted(rate: Rate, spent: int) -> bool:
-    """Return whether a rate limit has no room for another job after ``spent`` units."""
-    return max(spent, 0) + max(rate.estimate, 1) > rate.allowed
-
-
 def _count_windows(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: datetime) -> int:
     start = window_start(now, rate.period_s)
     used = WindowUsage(

@@ -24,7 +24,6 @@ from django_belay.problems.failing import describe_owed_work
 from django_belay.problems.frozen_jobs import describe_group
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.overdue import describe_overdue_frozen
-from django_belay.problems.rates import is_exhausted
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
 from django_belay.records.reserved import DISCARDED_SCOPE, INBOX_SCOPE, MISSED_UNDOS_SCOPE
@@ -435,12 +434,12 @@ def _queue_link(queue: QueueMetrics) -> Link:
 
 def _explain_backlog(queue: QueueMetrics) -> str:
     limits, running = queue.info.effective.limits, queue.stats.running
-    if limits.queue_limit is not None and running >= limits.queue_limit:
+    if not limits.get_queue_room(running=running, spent=0).concurrency:
         return _(
             "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
             "has been reached."
         )
-    if limits.rate is not None and is_exhausted(limits.rate, queue.rate_spent):
+    if limits.rate is not None and not limits.rate.get_room(queue.rate_spent):
         return _(
             "Jobs in queue %(queue)s have waited up to %(duration)s because the rate limit has been reached."
         )

@@ -11,7 +11,7 @@ Usage is added to three rows of ``belay_rate``:
 The ``window_start`` of a slice or mirror is the Unix time in milliseconds at which it stops counting. Pruning
 therefore needs no period, and other SDKs never consider such a row old.
 
-PostgreSQL evaluates the same rules in ``_admit_sliced.sql``.
+PostgreSQL evaluates the same rules in ``_share.sql`` and ``_rate_room.sql``.
 """
 
 from __future__ import annotations

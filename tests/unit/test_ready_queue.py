@@ -13,6 +13,10 @@ from django_belay.storage.journal.store.ready_queue import ReadyQueue, make_entr
 PARTITION = Partition(column="input", key="tenant")
 
 
+def limit_keys(limit):
+    return lambda key, running: max(limit - running, 0)
+
+
 def make_row(job_id, tenant, priority=0, ready_at=0):
     row = {"id": job_id, "queue": "q", "state": "ready", "order": job_id, "input": {"tenant": tenant}}
     return row | {"priority": priority, "ready_at": ready_at}
@@ -39,7 +43,7 @@ def test_takes_what_ranking_the_whole_queue_would(seed):
         else:
             ranks = Counter(row["id"] % 5 for row in running)
             expected = [r for r in due if ranks.update([r["id"] % 5]) or ranks[r["id"] % 5] <= per_key][:take]
-            taken = queue.take(take, now, PARTITION, per_key=per_key, running=running)
+            taken = queue.take(take, now, PARTITION, get_room=limit_keys(per_key), running=running)
         assert taken == expected
         for row in taken:
             row["state"] = "running"
@@ -51,7 +55,10 @@ def test_claim_does_not_visit_every_key():
     queue = ReadyQueue("q", lambda job_id: visited.append(job_id) or rows[job_id])
     for row in rows.values():
         queue.push(row)
-    running = queue.take(2, 0, PARTITION, per_key=2)
+    running = queue.take(2, 0, PARTITION, get_room=limit_keys(2))
     visited.clear()
-    assert [row["id"] for row in queue.take(2, 0, PARTITION, per_key=2, running=running)] == [1001, 1002]
+    assert [row["id"] for row in queue.take(2, 0, PARTITION, get_room=limit_keys(2), running=running)] == [
+        1001,
+        1002,
+    ]
     assert visited == [2, 1001, 1002]

@@ -31,7 +31,7 @@ from django_belay.storage.postgres.bookmark import (
 )
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
-from django_belay.storage.postgres.rotation import Rotation
+from django_belay.storage.postgres.rotation import NO_TURNS, Rotation
 from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import Params, Reply, Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
@@ -48,6 +48,11 @@ ROW_COST = 20
 MAX_WAIT_MS = 1_000
 # The backlog of a partitioned queue is found from this many due jobs or, if there are more, this many keys.
 MAX_EXAMINED = 5_000
+
+_NO_RATE = dict.fromkeys((
+    "bucket", "allowed", "estimate", "window", "first_window", "last_window", "overlap",
+    "slice_prefix", "slice", "first_slice", "last_slice", "mirror", "mirror_offset",
+))  # fmt: skip
 
 
 class ClaimMixin(BookmarkMixin):
@@ -86,9 +91,7 @@ class ClaimMixin(BookmarkMixin):
     def find_key_backlog(self, queue: str, limits: Limits, *, local_limit: int, now: datetime) -> Backlog:
         wanted = LimitedDemand(demand=Demand(queue=queue, take=0), limits=limits, local_limit=local_limit)
         params = {**_limit_params(wanted, now), **floor_params(None), "now": now}
-        most = params["per_key"]
-        if limits.rate is not None and limits.has_key_rates:
-            most = min(most, limits.rate.allowed // max(limits.rate.estimate, 1))
+        most = limits.get_key_room(running=0, spent=0, local_limit=local_limit).jobs
         rows = self.session.run("count_due_by_key", params | {"limit": MAX_EXAMINED})
         if sum(count for _, count, _, _ in rows) >= MAX_EXAMINED:  # One key's jobs may hide the other keys.
             if self.session.run("has_key_index", params)[0][0]:
@@ -237,19 +240,17 @@ class _LimitedClaim:
     def send(self, transaction: Transaction) -> Reply:
         params = {**self._params, **mark_params({self.queue: self._bookmark})}
         params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
-        is_strict = self._limits.rate is not None and self._limits.rate.strict
         if self._limits.partition is None:
-            return transaction.send("claim_limited_sliced" if is_strict else "claim_limited", params)
+            return transaction.send("claim_limited", params)
         if self._bookmark.passed:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
             self._throttled = transaction.send(name, params | floor_params(self._bookmark.get_floor()))
+        extra = NO_TURNS
         if self._rotation:
             self._search, extra = self._rotation.prepare(
                 transaction, params, may_share=self._may_share_search, use_floor=self._bookmark.has_dead_rows
             )
-            name = "claim_fair_sliced" if is_strict else "claim_fair"
-            return transaction.send(name, params | extra)
-        return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
+        return transaction.send("claim_partitioned", params | extra)
 
     def finish(self, rows: Rows) -> list[Job]:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
@@ -330,16 +331,12 @@ class _LimitedClaim:
 
 def rate_params(queue: str, rate: Rate | None, now: datetime) -> dict[str, Any]:
     """Return the parameters that describe a queue's rate limit."""
-    params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
-    params["queue"] = queue
+    params: dict[str, Any] = {**_NO_RATE, "queue": queue}
     if rate:
         window = window_start(now, rate.period_s)
-        params |= {"bucket": rate.bucket(queue), "window": window, "previous": window - rate.period_s}
-        params |= {
-            "overlap": window_overlap(now, rate.period_s),
-            "allowed": rate.allowed,
-            "estimate": rate.estimate,
-        }
+        params |= {"bucket": rate.bucket(queue), "allowed": rate.allowed, "estimate": rate.estimate}
+        params |= {"window": window, "first_window": window - rate.period_s, "last_window": window}
+        params["overlap"] = window_overlap(now, rate.period_s)
     if rate and rate.strict:
         slices = Slices(rate, queue, now)
         params |= {"slice_prefix": slices.slice_prefix, "slice": slices.slice}
@@ -350,13 +347,13 @@ def rate_params(queue: str, rate: Rate | None, now: datetime) -> dict[str, Any]:
 
 
 def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
-    """Return the parameters of ``_admit.sql`` or its sliced variant, and those that describe a partition."""
+    """Return the parameters of ``_admit.sql``, and those that describe a partition."""
     queue, limits = wanted.demand.queue, wanted.limits
     params = rate_params(queue, limits.rate, now)
     params |= {"global_limit": limits.queue_limit, "is_per_key": limits.has_key_rates}
     if partition := limits.partition:
         params |= {"field": partition.column, "key": partition.key, "index": index_name(queue, partition)}
-        params["per_key"] = limits.get_key_limit(wanted.local_limit)
+        params |= {"per_key": limits.get_key_limit(wanted.local_limit), "is_fair": limits.fair}
     return params
 
 

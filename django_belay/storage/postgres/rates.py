@@ -14,13 +14,12 @@ from django_belay.storage.postgres.session import Reply, StoreMixin, Transaction
 
 class RateMixin(StoreMixin):
     def take_queue_units(self, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
-        params = rate_params(queue, rate, now)
-        params |= {"take": 1, "global_limit": None, "is_per_key": rate.per_key, "key": key, "now": now}
+        params = rate_params(queue, rate, now) | {"is_per_key": rate.per_key, "key": key}
         wait_ms = None if self.session.is_joined() else MAX_WAIT_MS
 
         def operation(transaction: Transaction) -> Reply:
             lock_queue(transaction, queue, Limits(rate=rate), wait_ms=wait_ms)
-            return transaction.send("take_queue_units_sliced" if rate.strict else "take_queue_units", params)
+            return transaction.send("take_queue_units", params)
 
         return bool(atomically(self.session, operation, retry_lock_timeout=False)())
 

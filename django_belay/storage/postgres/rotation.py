@@ -28,6 +28,8 @@ from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.worker")
 
+#: The parameters of a claim that has no cursors and no search.
+NO_TURNS: Final = {"priorities": [], "cursors": [], "found": "{}", "found_width": 0, **floor_params(None)}
 #: A claim compares this many more keys than it wants jobs, because some of them have running jobs.
 SPARE_KEYS = 16
 #: Keys without due jobs are on the ring too. A claim may pass one for each TIME_PER_SKIP since the previous claim,
@@ -97,15 +99,10 @@ class Rotation:
     ) -> tuple[Reply | None, dict[str, Any]]:
         """Send a search for the next keys if one is needed. Return its reply and the claim's further parameters."""
         now, take, cursors = params["now"], params["take"], self._cursors
-        extra = {
-            "priorities": list(cursors),
-            "cursors": list(cursors.values()),
-            "found": "{}",
-            "found_width": 0,
-        }
+        extra = NO_TURNS | {"priorities": list(cursors), "cursors": list(cursors.values())}
         if not self._has_index:
             transaction.send("find_turns_unindexed", params)
-            return list, extra | floor_params(None)
+            return list, extra
         is_shared = may_share and self._is_predictable and abs(now - self._claimed_at) < SEARCH_LIFETIME / 2
         age, self._claimed_at = abs(now - self._searched_at), now
         if is_shared and age < SEARCH_LIFETIME and self._jobs_left > take:

@@ -61,10 +61,11 @@ def claim_params(**changes: Any) -> dict[str, Any]:
 
 
 def limited_params(**changes: Any) -> dict[str, Any]:
-    rate = {"bucket": "b", "window": 60, "previous": 0, "overlap": 0.5, "allowed": 1000, "estimate": 1}
+    rate = {"bucket": "b", "window": 60, "overlap": 0.5, "allowed": 1000, "estimate": 1}
     rate |= {"mirror": "m", "mirror_offset": 0, "first_window": 0, "last_window": 60, "is_per_key": True}
     rate |= {"slice_prefix": "s", "slice": 9, "first_slice": 0, "last_slice": 9}
     partition = {"field": "input", "key": "t", "per_key": 5, "width": 100, "passed": [], "index": "none"}
+    partition["is_fair"] = True
     partition |= {"priorities": [], "cursors": [], "found": "{}", "found_width": 0, **floor_params(None)}
     return claim_params(**{"queue": "q", "take": 100, "global_limit": 10**6, **rate, **partition, **changes})
 

@@ -32,8 +32,8 @@ session = claim_plan_helpers.session
 pytestmark = pytest.mark.release
 
 BACKLOG = 30_000
-SLICED_CLAIMS = ("claim_limited_sliced", "claim_partitioned_sliced", "claim_fair_sliced")
-CLAIMS = ("claim", "claim_limited", "claim_partitioned", "claim_fair", "find_claimable", *SLICED_CLAIMS)
+LIMITED_CLAIMS = ("claim_limited", "claim_partitioned")
+CLAIMS = ("claim", "find_claimable", *LIMITED_CLAIMS)
 
 
 @pytest.fixture
@@ -60,7 +60,9 @@ def backlog(connection: psycopg.Connection[Any]) -> psycopg.Connection[Any]:
 
 def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     marks = mark_params({"q": Bookmark(marks={-9: (NOW, 1), 0: (NOW - timedelta(hours=1), 1), 9: (NOW, 1)})})
-    for name, get_plan, changes in product(CLAIMS, (explain, explain_generic), ({}, marks)):
+    plain = {"is_fair": False, "is_per_key": False, "mirror": None}
+    variants = {}, marks, plain, plain | marks
+    for name, get_plan, changes in product(CLAIMS, (explain, explain_generic), variants):
         plan = get_plan(backlog, name, limited_params(**changes))
         assert_reads_few_rows(plan, name, get_plan.__name__)
         scans = [node for node in plan if node["Node Type"] == "Seq Scan" and node["Actual Loops"]]
@@ -445,7 +447,7 @@ def test_sliced_claim_reads_only_its_own_counters(
     connection.execute("VACUUM ANALYZE belay_rate")
     connection.execute(insert, [-1, BACKLOG])
     connection.execute("INSERT INTO belay_jobs (kind, queue, inserted_at) VALUES ('k', 'q', now())")
-    for name, get_plan in product((*SLICED_CLAIMS, "find_passed_per_key"), (explain, explain_generic)):
+    for name, get_plan in product((*LIMITED_CLAIMS, "find_passed_per_key"), (explain, explain_generic)):
         plan = get_plan(connection, name, limited_params(passed=["a"]))
         assert any(node.get("Relation Name") == "belay_rate" and node["Actual Loops"] for node in plan)
         assert_reads_few_rows(plan, name, get_plan.__name__)

@@ -42,7 +42,11 @@ def test_frequent_claims_share_searches_and_keep_the_turns(worker, key_index, mo
     sent, send = [], PipelinedTransaction.send
     monkeypatch.setattr(PipelinedTransaction, "send", lambda *args: sent.append(args[1]) or send(*args))
     assert Counter(run([worker], 20, 10)) == dict.fromkeys(range(tenants), 200 // tenants)
-    assert (sent.count("has_key_index"), sent.count("find_turns"), sent.count("claim_fair")) == (1, 3, 20)
+    assert (sent.count("has_key_index"), sent.count("find_turns"), sent.count("claim_partitioned")) == (
+        1,
+        3,
+        20,
+    )
 
 
 def test_new_key_waits_only_for_the_next_search(worker, key_index, clock):

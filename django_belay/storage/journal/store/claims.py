@@ -16,9 +16,8 @@ from django_belay.contract.admission import (
     Limits,
     Rate,
     WindowUsage,
-    admit_under_global_limit,
-    admit_under_rate,
     debit,
+    units_spent,
 )
 from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
@@ -194,27 +193,21 @@ class ClaimOperations(Operations):
         local_limit: int,
         now: datetime,
     ) -> list[Job]:
-        take, rate, partition = demand.take, limits.rate, limits.partition
-        get_room = build_rate_admission(txn, demand, rate)
-        if limits.queue_limit is not None:
-            running = txn.indexes.list_leased(demand.queue, txn.now_ms)
-            take = admit_under_global_limit(limits.queue_limit, len(running), demand=take)
-        take = take if limits.has_key_rates else min(take, get_room(""))
+        rate, partition = limits.rate, limits.partition
+        count_spent = build_rate_usage(txn, demand.queue, rate)
+        is_counted = partition is not None or limits.queue_limit is not None
+        running = txn.indexes.list_leased(demand.queue, txn.now_ms) if is_counted else []
+        take = min(demand.take, limits.get_queue_room(running=len(running), spent=count_spent("")).jobs)
         if take <= 0:
             return []
-        ready_queue = txn.indexes.get_ready_queue(demand.queue)
-        if partition is None:
-            rows = ready_queue.take(take, txn.now_ms)
-        else:
-            rows = ready_queue.take(
-                take,
-                txn.now_ms,
-                partition,
-                fair=limits.fair,
-                per_key=limits.get_key_limit(local_limit),
-                running=txn.indexes.list_leased(demand.queue, txn.now_ms),
-                get_room=get_room if limits.has_key_rates else lambda key: take,
-            )
+        rows = txn.indexes.get_ready_queue(demand.queue).take(
+            take,
+            txn.now_ms,
+            partition,
+            fair=limits.fair and partition is not None,
+            running=running if partition else (),
+            get_room=partial(_get_key_room, limits, local_limit, count_spent),
+        )
         jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
         if rate is not None:
             counters = slices.Slices(rate, demand.queue, txn.now)
@@ -232,10 +225,9 @@ class ClaimOperations(Operations):
     def find_key_backlog(
         self, txn: Transaction, queue: str, limits: Limits, *, local_limit: int, now: datetime
     ) -> Backlog:
-        partition, key_limit = limits.partition, limits.get_key_limit(local_limit)
+        partition = limits.partition
         assert partition is not None
-        rate = limits.rate if limits.has_key_rates else None
-        get_room = build_rate_admission(txn, Demand(queue=queue, take=key_limit), rate)
+        count_spent = build_rate_usage(txn, queue, limits.rate)
         running = txn.indexes.list_leased(queue, txn.now_ms)
         busy = Counter(partition.get_key(row[partition.column]) for row in running)
         by_key: defaultdict[str, list[Row]] = defaultdict(list)
@@ -246,7 +238,7 @@ class ClaimOperations(Operations):
             times = (max(row["ready_at"] or 0, get_unfrozen_ms(row["meta"]) or 0) for row in rows)
             return (
                 Backlog(count=len(rows), since=to_datetime(min(filter(None, times), default=None))),
-                admit_under_global_limit(key_limit, busy[key], demand=get_room(key)),
+                _get_key_room(limits, local_limit, count_spent, key, busy[key]),
             )
 
         return add_up(describe(key, rows) for key, rows in by_key.items())
@@ -466,18 +458,24 @@ def _skip_unsupported(txn: Transaction, row: Row) -> bool:
     return True
 
 
-def build_rate_admission(txn: Transaction, demand: Demand, rate: Rate | None) -> Callable[[str], int]:
-    """Return a function that says how many of the demanded jobs the rate limit admits for a partition key."""
+def _get_key_room(
+    limits: Limits, local_limit: int, count_spent: Callable[[str], int], key: str, running: int
+) -> int:
+    spent = count_spent(key) if limits.has_key_rates else 0
+    return limits.get_key_room(running=running, spent=spent, local_limit=local_limit).jobs
+
+
+def build_rate_usage(txn: Transaction, queue: str, rate: Rate | None) -> Callable[[str], int]:
+    """Return a function that gives the units which count against a rate limit for a partition key."""
     if rate is None:
-        return lambda key: demand.take
-    counters, read = slices.Slices(rate, demand.queue, txn.now), txn.memory.read_counts
-    admit = partial(admit_under_rate, rate, demand=demand.take, now=txn.now)
+        return lambda key: 0
+    counters, read = slices.Slices(rate, queue, txn.now), txn.memory.read_counts
     if rate.strict:
         unsliced = counters.count_unsliced(read)
-        return lambda key: admit(WindowUsage(current=unsliced + counters.count_sliced(read, key)))
+        return lambda key: unsliced + counters.count_sliced(read, key)
     window, bucket = counters.window, counters.bucket
     current, previous = (_get_count(txn, bucket, start) for start in (window, window - rate.period_s))
-    return lambda key: admit(WindowUsage(current=current, previous=previous))
+    return lambda key: units_spent(rate, WindowUsage(current=current, previous=previous), now=txn.now)
 
 
 def _get_count(txn: Transaction, bucket: str, window: int) -> int:

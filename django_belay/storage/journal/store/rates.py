@@ -7,9 +7,8 @@ from datetime import datetime
 from django_belay.contract.admission import Rate
 from django_belay.records.slices import Slices
 from django_belay.records.step_limits import Refusal, StepLimit, get_ticket_key, read_refusal, read_tickets
-from django_belay.storage.base import Demand
 
-from .claims import add_to_counter, build_rate_admission
+from .claims import add_to_counter, build_rate_usage
 from .memory import rate_key
 from .operations import Operations, atomic
 from .transaction import Transaction
@@ -18,8 +17,7 @@ from .transaction import Transaction
 class RateOperations(Operations):
     @atomic("debit_rate")
     def take_queue_units(self, txn: Transaction, queue: str, rate: Rate, key: str, *, now: datetime) -> bool:
-        get_room = build_rate_admission(txn, Demand(queue=queue, take=1), rate)
-        if not get_room(key):
+        if not rate.get_room(build_rate_usage(txn, queue, rate)(key)):
             return False
         for bucket, window in Slices(rate, queue, now).list_counters(key):
             add_to_counter(txn, bucket, window, rate.estimate)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
 
-from django_belay.contract.admission import Partition, admit_under_global_limit
+from django_belay.contract.admission import Partition
 
 from .row import Row
 
@@ -133,21 +133,20 @@ class ReadyQueue:
         partition: Partition | None = None,
         *,
         fair: bool = False,
-        per_key: int = sys.maxsize,
         running: Iterable[Row] = (),
-        get_room: Callable[[str], int] = lambda key: sys.maxsize,
+        get_room: Callable[[str, int], int] = lambda key, running: sys.maxsize,
     ) -> list[Row]:
         """Remove and return up to ``count`` due jobs in claim order. The caller must claim them.
 
-        Skip the jobs of partition keys that have ``per_key`` jobs, counting those that are ``running``.
-        Take no more jobs of a key than ``get_room`` returns for it. With ``fair``, the keys take turns.
+        Take no more jobs of a partition key than ``get_room`` returns for it and the number of its ``running`` jobs.
+        With ``fair``, the keys take turns.
         """
         self._set_partition(partition)
         self._collect_due(now_ms)
         busy = Counter(map(self._key, running))
 
         def admit(key: str) -> int:
-            return admit_under_global_limit(per_key, busy[key], demand=get_room(key))
+            return get_room(key, busy[key])
 
         if fair:
             return self._take_in_rotation(count, now_ms, busy, admit)

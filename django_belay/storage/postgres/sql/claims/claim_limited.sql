@@ -5,5 +5,10 @@ WITH {marks},
 {admit},
 {pick},
 {lease},
-{debit_picked},
-{limited_result}
+charged AS (SELECT '' AS key FROM picked),
+{debit_charged},
+summary AS MATERIALIZED (
+  SELECT {entries_read} - origin.entries AS entries, w.take
+    FROM origin, wanted AS w, (SELECT count(*) FROM picked) AS after_picking
+)
+SELECT j.*, s.* FROM summary AS s FULL JOIN claimed AS j ON false

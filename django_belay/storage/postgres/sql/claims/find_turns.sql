@@ -1,7 +1,7 @@
 -- find_turns · belay_x_jobs_part_*
 -- unprepared
 -- Find the first due jobs of the keys after the cursor, and leave them in a setting of the transaction for
--- claim_fair. "head" is a loose index scan around the ring of hashes, with one row per key and priority. It stops
+-- claim_partitioned. "head" is a loose index scan around the ring of hashes, with one row per key and priority. It stops
 -- when it has found enough keys with due jobs, has taken max_steps steps, or is back at the cursor.
 -- Return the hash at which it stopped early, whether it found enough, and the IDs and locations of about "size"
 -- jobs per priority in the order of their turns. Return nothing without the index.

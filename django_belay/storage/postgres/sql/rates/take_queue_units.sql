@@ -1,9 +1,6 @@
 -- take_queue_units · contract §6, rate · belay_rate primary key
 -- Charge one job's estimate, and return a row if there was room. The caller holds the queue's lock.
-WITH {admit},
-debit AS (
-  SELECT %(bucket)s::text AS bucket, %(window)s::bigint AS window_start, %(estimate)s::bigint AS amount
-    FROM wanted WHERE take > 0
-),
-debited AS ({debit})
-SELECT true FROM debit
+WITH {share},
+charged AS MATERIALIZED (SELECT k.key FROM (SELECT %(key)s::text AS key) AS k WHERE {rate_room} > 0),
+{debit_charged}
+SELECT true FROM charged
