@@ -316,7 +316,8 @@ def erase_payload(job_id: int | str, *, join: bool = False) -> Controlled | Defe
     """Erase a finished job's input, meta, result, step values, events, error messages, signals and log.
 
     Its ``on_failure`` jobs, cleanup jobs and forks are erased too. If one of them still needs its copy, a warning is
-    logged. The job's structure, counters and timestamps are kept. Backups and server logs are not affected.
+    logged. Step names are overwritten, and a unique key becomes a digest that still prevents duplicates. Counters and
+    timestamps are kept. Backups and server logs are not affected.
     """
     return control.apply(Erase(), job_id, join=join)
 

@@ -6,12 +6,15 @@ job that is running or being cleaned up remains, so the caller repeats the pass 
 Cancelling a job can undo work or fail another job. Such a job is *spared* unless the caller asks for it, and so is
 its whole unfinished tree, because cancelling any part of that would reach it. A job is erased with all its links, so
 one that has continued for another customer is never cancelled or erased here. Only a person can choose it, by its ID.
+
+A job that a tagged job has merely enqueued is never cancelled either. It is erased once it needs no retry.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from dataclasses import replace
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from django_belay import conf
@@ -32,16 +35,16 @@ from django_belay.records.cleanup import NEEDED
 from django_belay.records.compensations import has_work_to_undo
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import has_continued
-from django_belay.records.reserved import LATER_TAG, SEVERAL_TAGS
-from django_belay.records.tags import get_tags, has_part, has_tags
+from django_belay.records.reserved import LATER_TAG, SEVERAL_TAGS, TAG_PART
+from django_belay.records.tags import get_tags, has_part, has_tags, with_enqueued
 from django_belay.records.tenancy import get_schema
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled, CronRow, JobFilter
 from django_belay.storage.base.ancestry import Ancestry
 from django_belay.storage.base.continuations import read_last_links
+from django_belay.storage.base.erasure import Leftover, find_leftovers
 from django_belay.storage.base.reads import iter_jobs, read_outlines
 
-from .quotes import find_quoting
 from .relatives import has_other_tags, read_descendants
 from .risks import find_cleanups
 from .selections import execute, plan
@@ -52,6 +55,8 @@ CANCEL_REASON: Final = "its data is being erased"
 #: The most untagged jobs that are counted.
 MAX_UNTAGGED: Final = 1_000
 _SEVERAL_TAGS: Final = "it also has data with other tags. To lose that too, erase it by its ID"
+_UNFINISHED: Final = "a job with the tags enqueued it, and it is unfinished. It is never cancelled here"
+_FAILED: Final = "a job with the tags enqueued it, and it has failed. Retry it, or erase it by its ID"
 
 
 class Remainder(NamedTuple):
@@ -73,6 +78,10 @@ class TagErasure:
     Args:
         cancel_all: Also cancel the jobs that would be spared. A cleanup is never cancelled.
         is_plan: Change nothing, and yield what would be done.
+
+    Attributes:
+        has_matches: Whether any job or schedule has the tags, even if it had been erased before.
+        leftovers: What others need or own, and therefore stays. It doesn't make the erasure incomplete.
     """
 
     def __init__(self, tags: Mapping[str, object], *, cancel_all: bool, is_plan: bool) -> None:
@@ -84,6 +93,9 @@ class TagErasure:
             )
         self._storage, self._tags = client.storage, resolve_tags(tags)
         self._cancel_all, self._is_plan, self._run = cancel_all, is_plan, plan if is_plan else execute
+        self._wider = with_enqueued(self._tags)
+        self.has_matches = False
+        self.leftovers: list[Leftover] = []
         self._remainders: dict[int | str, Remainder] = {}
         #: In a plan, the jobs that would be finished or erased by now.
         self._cancelled: dict[int, Item] = {}
@@ -99,6 +111,7 @@ class TagErasure:
         configured = get_settings_schedules(reads_database=True)
         for row in self._storage.list_crons():
             if not (row.is_pause_row and row.name in configured) and self._has_tags(row):
+                self.has_matches = True
                 if not self._is_plan:
                     delete(row.name)
                 yield row.name
@@ -117,14 +130,19 @@ class TagErasure:
                     key: one for key, one in collect_meta(conf.meta_sources()).items() if one == schema
                 }
         input = entry.input if isinstance(entry.input, dict) else {}
-        tags = Tagger(definition, captured | meta, conf.get(), captured=captured).derive(input)
+        tags = Tagger(definition, captured | meta, conf.get(), captured=captured).derive(
+            input, with_parts=True
+        )
         if not tags:
             self._note(entry.name, "its input can't be decrypted, so it may have the tags")
+        elif has_part(tags, self._tags) and not has_tags(tags, self._tags):
+            self._note(entry.name, "its input also has other values, so remove this one from it")
         return has_tags(tags, self._tags)
 
     def cancel_jobs(self) -> Iterator[Item]:
         """Yield an item for each job that is cancelled, or asked to stop."""
-        jobs = {job.id: job for job in self._iter_selected() if not is_terminal(job.state)}
+        unfinished = (job for job in self._iter_selected() if not is_terminal(job.state))
+        jobs = {job.id: job for job in unfinished if not self._is_enqueued(job)}
         for pk, risk in find_cleanups(self._storage, list(jobs.values())):
             self._note(pk, f"it is cleaning up after job {risk.job_id}")
             del jobs[pk]
@@ -198,13 +216,17 @@ class TagErasure:
 
     def erase_jobs(self) -> Iterator[Item]:
         """Yield an item for each job that is erased."""
-        ids, again, children = list[int](), set[int](), list[Job]()
+        jobs, again, children = list[Job](), set[int](), list[Job]()
         problems, keys, waiters = list[Job](), dict[int, str | None](), dict[str | None, int]()
         for job in self._iter_selected():
+            self.has_matches = True
             if not is_terminal(job.state) and job.id not in self._cancelled:
                 waiters |= dict.fromkeys(self._awaited.get(job.id, ()), job.id)
+            if self._is_enqueued(job) and job.state not in ("succeeded", "cancelled") and job.input != ERASED:
+                self._note(job.id, _FAILED if job.state == "failed" else _UNFINISHED)
+                continue
             if is_terminal(job.state) and job.input != ERASED:
-                ids.append(job.id)
+                jobs.append(replace(job, input={}, result=None))  # There may be many.
                 keys[job.id] = job.unique_key
             if job.state == "failed" and not is_dismissed(job.errors):
                 problems.append(job)
@@ -212,27 +234,26 @@ class TagErasure:
                 children.append(job)
         # An ancestor outside the selection keeps a recorded error until it has finished.
         ancestry = Ancestry(self._storage, children)
-        # Keep a quoted child, because the next pass needs its error to find the quote again.
-        quoted = dict(find_quoting(self._storage, children, ancestry, self._is_selected))
-        for pk, holder_id in quoted.items():
-            self._note(pk, f"job {holder_id} has the text of its error. Erase that job by its ID first")
         for job in children:
             outside = [row for row in ancestry.list_rows(job) if not self._is_selected(row)]
             if outside and job.input == ERASED:
                 again.add(job.id)
+                jobs.append(job)
             unfinished = next((row for row in outside if not is_terminal(row.state)), None)
             if unfinished and job.state != "succeeded":
                 self._note(job.id, f"job {unfinished.id} is unfinished, and may have recorded its error")
         needed = {pk: waiters[key] for pk, key in keys.items() if key in waiters}
         for pk, waiter_id in needed.items():
             self._note(pk, f"job {waiter_id} is unfinished, and will read its outcome")
-        ids = [pk for pk in (*ids, *sorted(again)) if pk not in quoted and pk not in needed]
-        for item in self._run(Request(Erase(), is_group=True, tags=self._tags), ids):
+        jobs = [job for job in jobs if job.id not in needed]
+        leftovers = find_leftovers(self._storage, jobs)
+        for item in self._run(Request(Erase(), is_group=True, tags=self._tags), [job.id for job in jobs]):
             if item.done and item.job_id not in again:
                 self._erased.add(item.job_id)
                 yield item
             elif not item.done and item.state is not None:
                 self._note(item.job_id, str(item.reason))
+        self.leftovers = [one for one in leftovers if one.key not in self._remainders]
         # An erased job can't be retried, so its failure would be reported, and kept, indefinitely.
         erased = [job.id for job in problems if job.input == ERASED or job.id in self._erased]
         list(self._run(Request(Dismiss(), is_group=True), erased))
@@ -254,14 +275,24 @@ class TagErasure:
                     self._note(job.id, "it has yet to stop and clean up")
                 else:
                     self._note(job.id, "it was enqueued or has changed during the erasure")
-        for name in self._tags:
-            for job in iter_jobs(self._storage, JobFilter(tag_digests={name: [SEVERAL_TAGS]})):
-                is_erased = job.input == ERASED or job.id in self._erased
-                if not is_erased and has_part(get_tags(job.meta), self._tags):
-                    self._note(job.id, _SEVERAL_TAGS)
+        for job in self._iter_several():
+            if job.input != ERASED and job.id not in self._erased and self._has_part(job):
+                self._note(job.id, _SEVERAL_TAGS)
+        self.has_matches |= bool(self._remainders)
         if not (self._is_plan or self._remainders):
-            erase_tagged_traces(self._tags)
+            erase_tagged_traces(self._wider)
         return sorted(self._remainders.values(), key=lambda one: (isinstance(one.key, int), one.key))
+
+    def _iter_several(self) -> Iterator[Job]:
+        for name in self._tags:
+            yield from iter_jobs(self._storage, JobFilter(tag_digests={name: [SEVERAL_TAGS]}))
+
+    def _has_part(self, job: Job) -> bool:
+        """Return whether a job may have the tags among others. The values of its own lists aren't stored."""
+        input = job.input if isinstance(job.input, dict) else {}
+        own = Tagger(registry.find(job.kind), job.meta, conf.get()).derive(input, with_parts=True)
+        parts = {name: None for name in own if name.startswith(TAG_PART)}
+        return not own or has_part(get_tags(job.meta) | parts, self._tags)
 
     def count_untagged(self) -> int:
         """Count the jobs that may belong to the selection, but that no tag can find."""
@@ -270,12 +301,16 @@ class TagErasure:
     def _iter_selected(self) -> Iterator[Job]:
         """Yield the last link of each job of which any link has the tags, except for a job that is calling.
 
-        Then yield the jobs that an extension has added to wait for any of those.
+        This includes the jobs that those have enqueued. Then yield the jobs that an extension has added to wait for any.
         """
         caller = current_job_run.get()
         seen, continued = {caller.job.id} if caller else set(), []
         keys = set[str | None]()
-        for job in iter_jobs(self._storage, JobFilter(tag_digests=self._tags)):
+        # An enqueued job that waits for the caller can't finish before the erasure does.
+        above = Ancestry(self._storage, [caller.job]).list_ancestors(caller.job) if caller else []
+        seen.update(job.id for job in above if self._is_enqueued(job))
+        shared = filter(self._is_enqueued, self._iter_several())
+        for job in chain(iter_jobs(self._storage, JobFilter(tag_digests=self._wider)), shared):
             if has_continued(job):
                 continued.append(job.id)
             elif job.id not in seen:
@@ -297,6 +332,11 @@ class TagErasure:
 
     def _is_selected(self, job: Job) -> bool:
         return has_tags(get_tags(job.meta), self._tags)
+
+    def _is_enqueued(self, job: Job) -> bool:
+        """Return whether a job has the tags only because a job that has them enqueued it, or one that it comes from."""
+        tags = get_tags(job.meta)
+        return has_part(tags, self._wider) and not has_part(tags, self._tags)
 
     def _note(self, key: int | str, reason: str, *, is_spared: bool = False) -> None:
         self._remainders.setdefault(key, Remainder(key, reason, is_spared))

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
 from django_belay.records.messages import get_first_id, has_continued
-from django_belay.records.reserved import SPAWN
-from django_belay.records.tags import TagDigests, get_tags
+from django_belay.records.reserved import ENQUEUER_TAG, SPAWN
+from django_belay.records.tags import TagDigests, get_tags, with_enqueued
 from django_belay.storage.base.continuations import list_link_ids, read_last_links
 from django_belay.storage.base.reads import BATCH, read_jobs, read_outlines
 from django_belay.storage.base.retries import iter_aborted_children
@@ -80,8 +80,9 @@ def has_other_tags(storage: Storage, last: Job, tags: TagDigests) -> bool:
     if get_first_id(last) == last.id:
         return False
     links = [get_tags(link.meta) for link in read_jobs(storage, storage.list_links(last.id))]
-    for name, digests in tags.items():
+    for name, digests in with_enqueued(tags).items():
         found = {get_tags(last.meta).get(name), *filter(None, (link.get(name) for link in links))}
+        found = {one for one in found if one in digests or not str(one).endswith(ENQUEUER_TAG)}
         if len(found) > 1 and not found.issubset(digests):
             return True
     return False

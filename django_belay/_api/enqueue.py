@@ -23,12 +23,14 @@ from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.refusals import limit_inputs, recurring
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_cancellations
+from django_belay.engine.caller.current import find_caller
 from django_belay.engine.caller.threads import find_owner
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
 from django_belay.engine.enqueueing.keys import Decode
 from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.engine.enqueueing.rows import RowBuilder, count_named_objects, wrap_insert
 from django_belay.engine.options import BaseSettings
+from django_belay.engine.run import current_run
 from django_belay.exceptions import InvalidInput
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import CALLS_SCOPE, ENQUEUED
@@ -260,6 +262,7 @@ def insert_rows(
     if not jobs:
         return Insertion([])
     client, jobs = storage_for_client(), keep_former_keys(jobs, KEY_READER)
+    jobs = jobs if "history" in options else add_callers_tags(jobs)  # A fork has its original's.
     if jobs[0].unique_mode == "incomplete" or len(jobs) > 1:
         jobs = _note_cancellations(jobs, client.session.connection)
 
@@ -278,6 +281,19 @@ def insert_rows(
         insertion = client.insert(writes.Enqueue(outgoing.jobs, **options), now=now, then=after_insert)
         outgoing.inserted = insertion.results
     return insertion
+
+
+def add_callers_tags(jobs: Sequence[NewJob]) -> Sequence[NewJob]:
+    """Return rows that an erasure finds by the tags of the calling job or chunk. See ``records/tags.py``."""
+    if not conf.get().tags:
+        return jobs
+    from django_belay.engine.enqueueing.tags import tag_enqueued  # Only a project with tags loads it.
+
+    caller = find_caller()
+    run = caller[0].run if caller else current_run.get()
+    return (
+        tag_enqueued(jobs, [one.job for one in getattr(run, "members", [run])], conf.get()) if run else jobs
+    )
 
 
 def _note_cancellations(jobs: Sequence[NewJob], connection: Any) -> Sequence[NewJob]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django_belay._api import legacy
+from django_belay.contract.names import workflow_scope
 from django_belay.db import storage_for_client
 from django_belay.records.messages import get_first_id
 from django_belay.records.tags import TagDigests
@@ -24,7 +25,8 @@ def erase_traces(job_ids: Sequence[int]) -> None:
         storage, links = storage_for_client().storage, []
         for job in read_jobs(storage, job_ids):
             links += [job] if get_first_id(job) == job.id else read_jobs(storage, storage.list_links(job.id))
-        erase_jobs(chain, links)
+        scopes = {workflow_scope(job.workflow_id) for job in links if job.workflow_id}
+        erase_jobs(chain, links, [scope for scope in scopes if not storage.list_signals(scope)])
 
 
 def erase_tagged_traces(tags: TagDigests) -> None:

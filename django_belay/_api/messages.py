@@ -12,7 +12,7 @@ from django_belay import conf
 from django_belay._api import control, reach, results
 from django_belay._api.addresses import KEY_READER, choose_address, qualify_address
 from django_belay._api.boundary import find_running_job, writes
-from django_belay._api.enqueue import send_job_enqueued
+from django_belay._api.enqueue import add_callers_tags, send_job_enqueued
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
 from django_belay.contract.lazy import resolve_lazy
@@ -198,7 +198,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
 
 def _build(to: Recipient, payload: JSON, key: str | None) -> writes.Send:
     if isinstance(to, NewJob):
-        [to] = keep_former_keys([to], KEY_READER)
+        [to] = add_callers_tags(keep_former_keys([to], KEY_READER))
     target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (choose_address(to()), None)
     message_id = secrets.token_hex(16) if key is None else digest(key)
     return writes.Send(target, start, message_id, payload, is_keyed=key is not None)

@@ -62,13 +62,14 @@ class TaskCodec(InputCodec):
         named = self.call_signature.bind_partial(*args).arguments
         return {**named, **kwargs, **decoded}
 
-    def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
+    def get_argument(self, input: Mapping[str, Any], name: str, *, keeps_lists: bool = False) -> Any:
         try:
             call = getattr(self._task, "decode", dict)(input)
             bound = self.call_signature.bind_partial(*call.get("args", ()), **(call.get("kwargs") or {}))
             bound.apply_defaults()
             value = {**bound.arguments, **bound.kwargs}[name]
-            value = value if isinstance(value, str | int | None) else str(value)
+            is_list = keeps_lists and isinstance(value, list | tuple | set | frozenset)
+            value = list(map(_to_scalar, value)) if is_list else _to_scalar(value)
             check_json(value, path=name)
         except Exception as error:  # The call is invalid or unreadable, which is for its run to report.
             raise KeyError(name) from error
@@ -76,3 +77,7 @@ class TaskCodec(InputCodec):
 
     def with_argument(self, input: Mapping[str, Any], name: str, value: Any) -> dict[str, Any]:
         return dict(input) if name in self.parameters else {"args": [], "kwargs": {}, **input, name: value}
+
+
+def _to_scalar(value: object) -> str | int | None:
+    return value if isinstance(value, str | int | None) else str(value)

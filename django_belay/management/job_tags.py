@@ -21,7 +21,7 @@ from django_belay.management.progress import ProgressBar
 from django_belay.parsing import clean
 
 #: The lists in the report of an erasure.
-_PARTS: Final = ("schedules", "cancelled", "jobs", "remaining")
+_PARTS: Final = ("schedules", "cancelled", "jobs", "left", "remaining")
 
 
 def parse_tags(err: OutputWrapper, pairs: Sequence[str] | str | None) -> dict[str, str | None] | None:
@@ -103,13 +103,19 @@ def erase_tagged(
         for result in (JobResult(item, is_plan) for item in items):
             add(part, result.as_text(verb), result.as_json())
     remaining, untagged = erasure.list_remainders(), erasure.count_untagged()
+    for leftover in erasure.leftovers:
+        field = "id" if isinstance(leftover.key, int) else "scope"
+        add("left", str(leftover), {field: leftover.key, "job": leftover.job_id})
     for key, reason, is_spared in remaining:
         subject, field = (f"Job {key}", "id") if isinstance(key, int) else (f"Schedule {key!r}", "name")
         data = {field: key, "reason": reason, "needs_cancel_all": is_spared}
         add("remaining", f"{subject} {'would remain' if is_plan else 'remains'}: {reason}", data)
     totals = {"done": len(report["jobs"]), "skipped": len(remaining), "untagged": untagged}
     if command.format != "jsonl":
-        command.write(f"{totals['done']} {status}, {len(remaining)} remaining", report | totals)
+        text = f"{totals['done']} {status}, {len(remaining)} remaining"
+        command.write(text, report | totals | {"has_matches": erasure.has_matches})
+    if not erasure.has_matches:
+        arguments.warn(command.stderr, "No job or schedule has these tags.")
 
     advice = _advise(remaining, untagged)
     if advice and not is_plan:

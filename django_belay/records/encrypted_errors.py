@@ -20,7 +20,6 @@ from django_belay.contract.json_value import dumps
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError, JobError
 
-#: It is shorter than the texts that erasing a job searches for. See ``error_copies.py``.
 PLACEHOLDER: Final = "(encrypted)"
 _TEXTS: Final = ("error", "detail", "traceback")
 #: The engine's own errors, which it reads again.

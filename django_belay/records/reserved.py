@@ -168,6 +168,7 @@ FREE_RETRY = _step(
     _HIDDEN,
     _NOT_FORKED,
 )
+ERASED_STEP = _step("$erased:<n>", "A record of an erased job whose name may have had its data.", _HIDDEN)
 _step("$wake:<call>", "A signal wait during a sleep. Only earlier releases wrote it.", _HIDDEN)
 
 # The names of signals, which are in their job's scope unless stated otherwise.
@@ -323,6 +324,7 @@ BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.
 IDENTITY_PREFIX = _key(
     "$for:<digest>:<key>", "A job with its own key, and a schema or values for `IDENTITY_META`."
 )
+ERASED_KEY = _key("$erased:<digest>", "An erased job that had its own key. A time window's number follows.")
 _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
 
 # The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit or a receipt.
@@ -351,6 +353,9 @@ _value("$<type>", "An approval form's value that JSON has no type for, such as `
 _value("celery", "An event that records the progress of a Celery task's attempt.")
 SEVERAL_TAGS = _value("$several", "In `$tags`, the value of a tag that has several.")
 TAG_PART = _value("$part:<digest>", "In `$tags`, a name that gives one of those values.")
+ENQUEUER_TAG = _value(
+    "$enqueuer", "In `$tags`, follows a digest that belongs to the job that enqueued this one."
+)
 LATER_TAG = _value(
     "$later:<name>", "In `$tags`, says that a Celery task has that tag only from a later call in its message."
 )

@@ -6,7 +6,10 @@ has a digest of a key that is no longer configured: it may have a value that no 
 
 A job that inherits different values from several jobs has ``SEVERAL_TAGS`` instead of a digest, and a valueless
 name for each of theirs: ``{"customer": "$several", "$part:9f2c…": null, "$part:07be…": null}``. No search finds it, but
-erasing any of those values reports it.
+erasing any of those values reports it. A job whose own arguments have several values needs no such names.
+
+A job that a tagged job has merely enqueued gets its digests with ``ENQUEUER_TAG`` appended, for the names that it has no
+value for. Only an erasure searches for those, and it never cancels such a job, which may be everyone's work.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from django_belay.contract.job import JSON
-from django_belay.records.reserved import SEVERAL_TAGS, TAG_PART, TAGS_KEY
+from django_belay.records.reserved import ENQUEUER_TAG, LATER_TAG, SEVERAL_TAGS, TAG_PART, TAGS_KEY
 
 Tags: TypeAlias = dict[str, str | None]
 #: For each name, the digests that stand for the value that is searched for.
@@ -51,13 +54,41 @@ def has_part(tags: Tags, wanted: TagDigests) -> bool:
     )
 
 
+def as_enqueuers(digest: str) -> str:
+    """Return the form that a digest has in the jobs that its job enqueues."""
+    return digest if digest == SEVERAL_TAGS else digest.removesuffix(ENQUEUER_TAG) + ENQUEUER_TAG
+
+
+def with_enqueued(wanted: TagDigests) -> TagDigests:
+    """Return a search that also finds the jobs that the matching ones have enqueued."""
+    return {name: [*digests, *map(as_enqueuers, digests)] for name, digests in wanted.items()}
+
+
+def add_enqueuers(tags: Tags, origin: Tags) -> Tags:
+    """Return the tags of a job whose enqueuer has ``origin``. Its own values win."""
+    given: Tags = {
+        as_enqueuers(name) if name.startswith(TAG_PART) else name: digest and as_enqueuers(digest)
+        for name, digest in origin.items()
+        if not tags.get(name)
+    }
+    return layer_tags(tags, given)
+
+
+def without_later(tags: Tags) -> Tags:
+    """Return the tags that a Celery task passes on. A value from one later call may not apply to another."""
+    kept = {name: one for name, one in tags.items() if not name.startswith(LATER_TAG)}
+    return layer_tags({name: None if LATER_TAG + name in tags else one for name, one in kept.items()})
+
+
 def merge_tags(origins: Iterable[Tags]) -> Tags:
     """Return what a job inherits if it comes from several others."""
     merged: Tags = {}
     for tags in origins:
         for name, digest in tags.items():
             known = merged.get(name)
-            if known and digest and known != digest:
+            if known and digest and as_enqueuers(known) == as_enqueuers(digest):
+                merged[name] = min(known, digest)
+            elif known and digest:
                 merged |= {TAG_PART + one: None for one in (known, digest) if one != SEVERAL_TAGS}
                 merged[name] = SEVERAL_TAGS
             else:

@@ -17,7 +17,10 @@ A record is kept while its job exists, unless its group says otherwise. *Hidden*
 """
 #: The heading and the introduction for each place that holds records.
 PLACES = {
-    Place.STEP: ("Steps", "Names in `belay_steps`. Erasing a job replaces their values."),
+    Place.STEP: (
+        "Steps",
+        "Names in `belay_steps`. Erasing a job replaces their values, and the names that are not in `KEPT_STEPS`.",
+    ),
     Place.SIGNAL: (
         "Signals",
         "Names in `belay_signals`. Those kept while their job exists are deleted with it. The others are kept for at least\n"

@@ -204,7 +204,8 @@ def _events(job_id: int, page: HistoryPage, before: int | None) -> list[Any]:
 
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
     """Return the job's published value and the most recent signals in the scopes that it can read."""
-    scopes = add_tenant_scopes(read_scopes(job.pk, job.workflow_id, job.await_scope), get_schema(job.meta))
+    shared = (None, None) if job.is_erased else (job.workflow_id, job.await_scope)
+    scopes = add_tenant_scopes(read_scopes(job.pk, *shared), get_schema(job.meta))
     rows = Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS)
     rows = rows.order_by(Case(When(name=STATE_SIGNAL, then=0), default=1), "-inserted_at")
     return read_signal_rows(rows, MAX_SIGNALS, with_payloads=with_payloads)

@@ -19,7 +19,7 @@ from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.canvas import CHORD_UNLOCK, iter_later_calls, list_first_tasks
 from django_belay.engine.enqueueing.tags import Tagger
 from django_belay.records.reserved import LATER_TAG
-from django_belay.records.tags import Tags, layer_tags, merge_tags, select_values
+from django_belay.records.tags import Tags, layer_tags, merge_tags, select_values, without_later
 from django_belay.registry import registry
 from django_belay.storage.base import Storage
 
@@ -29,7 +29,7 @@ _TAGS: Final = "tags:"
 def note_header(storage: Storage, request: Mapping[str, Any], tags: Tags, now: datetime) -> None:
     """Store a task's tags for the body of its chord, if it has one. Equal tags share a signal."""
     if tags and request.get("chord") and request.get("group"):
-        tags = _without_later(tags)
+        tags = without_later(tags)
         name = _TAGS + hashlib.sha256(json_text(sorted(tags.items())).encode()).hexdigest()[:32]
         storage.write_signal(unique_key(request["group"]), name, tags, now=now)
 
@@ -44,17 +44,11 @@ def add_later_tags(tags: Tags, request: Mapping[str, Any], meta: Mapping[str, JS
     return layer_tags(tags | marks, later, tags) if marks else tags
 
 
-def _without_later(tags: Tags) -> Tags:
-    """Return the tags that other tasks inherit. A value from one later call may not apply to another."""
-    kept = {name: one for name, one in tags.items() if not name.startswith(LATER_TAG)}
-    return layer_tags({name: None if LATER_TAG + name in tags else one for name, one in kept.items()})
-
-
 def find_given_tags(storage: Storage, name: str, request: Mapping[str, Any], tags: Tags) -> Tags | None:
     """Return what a task inherits, given its sender's request and tags, or ``None`` if it is given no result."""
     following = [*(request.get("chain") or ())[-1:], *(request.get("callbacks") or ())]
     if any(one["task"] == name for one in list_first_tasks(following)):
-        return _without_later(tags)
+        return without_later(tags)
     is_unlock = request.get("task") == CHORD_UNLOCK
     group_id, body = request["args"][:2] if is_unlock else (request.get("group"), request.get("chord"))
     if not (group_id and body):

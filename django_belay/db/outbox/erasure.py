@@ -6,7 +6,7 @@ A write keeps its effect and loses its payload, so that a restore still repeats 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -16,8 +16,8 @@ import orjson
 from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Job, NewJob
 from django_belay.db.outbox.table import Chain
-from django_belay.records.erasure import ERASED, ERASED_TEXT
-from django_belay.records.reserved import TAGS_KEY
+from django_belay.records.erasure import ERASED, ERASED_TEXT, KEPT_META
+from django_belay.records.kept_keys import get_erased_key
 from django_belay.records.tags import TagDigests, get_tags, has_tags
 from django_belay.storage.base.writes import Answer, Control, Enqueue, PutSignal, RecordStep, Send, Write
 
@@ -25,16 +25,17 @@ _VALUE: Final = ERASED_TEXT.encode()
 _NUMBER: Final = re.compile(rb"[0-9]{1,19}")
 
 
-def erase_jobs(chain: Chain, links: Sequence[Job]) -> None:
-    """Erase the writes that enqueued these rows, recorded their steps or were sent to them."""
+def erase_jobs(chain: Chain, links: Sequence[Job], scopes: Collection[str]) -> None:
+    """Erase the writes that enqueued these erased rows, recorded their steps, or were sent to them or to the scopes."""
     ids = {job.id for job in links}
     ends = {job.unique_key: job.finished_at for job in links if job.unique_key and job.finished_at}
-    numbers, keys = {str(pk).encode() for pk in ids}, list(map(orjson.dumps, ends))
+    numbers, clues = {str(pk).encode() for pk in ids}, list(map(orjson.dumps, scopes))
+    clues += [b"Send"] if ends else []  # Only the digests of the keys are left.
 
     def may_match(body: bytes) -> bool:
-        return not numbers.isdisjoint(_NUMBER.findall(body)) or any(key in body for key in keys)
+        return not numbers.isdisjoint(_NUMBER.findall(body)) or any(clue in body for clue in clues)
 
-    chain.rewrite(may_match, lambda write, at: _erase(write, at, ids, ends))
+    chain.rewrite(may_match, lambda write, at: _erase(write, at, {*ids, *scopes}, ends))
 
 
 def erase_tagged(chain: Chain, tags: TagDigests) -> None:
@@ -52,7 +53,7 @@ def erase_tagged(chain: Chain, tags: TagDigests) -> None:
     chain.rewrite(lambda body: any(digest in body for digest in digests), erase)
 
 
-def _erase(write: Write, at: datetime, ids: set[int], ends: Mapping[str, datetime]) -> Write | None:
+def _erase(write: Write, at: datetime, ids: set[int | str], ends: Mapping[str, datetime]) -> Write | None:
     match write:
         case Enqueue():
             return _erase_enqueue(write, lambda job_id, _: job_id in ids)
@@ -62,8 +63,9 @@ def _erase(write: Write, at: datetime, ids: set[int], ends: Mapping[str, datetim
             return replace(write, action=replace(action, reason=""))
         case Answer(job_id=target) | PutSignal(target=target) | Send(target=target) if target in ids:
             return None  # A placeholder would look like a decision or a message.
-        case Send(target=str(key)) if key in ends and at <= ends[key]:  # Later ones are for another job.
-            return None
+        case Send(target=str(key)):
+            end = ends.get(get_erased_key(key, "incomplete") or key)
+            return None if end and at <= end else write  # Later ones are for another job.
     return write
 
 
@@ -79,5 +81,6 @@ def _erase_enqueue(write: Enqueue, is_erased: Callable[[int, NewJob], bool]) -> 
 
 
 def _blank(job: NewJob) -> NewJob:
-    tags = get_tags(job.meta)
-    return replace(job, input=dict(ERASED), meta={**ERASED, TAGS_KEY: tags} if tags else dict(ERASED))
+    key = get_erased_key(job.unique_key, job.unique_mode) or job.unique_key
+    meta = {**ERASED, **{name: job.meta[name] for name in KEPT_META if name in job.meta}}
+    return replace(job, input=dict(ERASED), meta=meta, unique_key=key, partition_key=None)

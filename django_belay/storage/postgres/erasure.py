@@ -7,8 +7,9 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.records.cleanup import IDLE_REASONS
-from django_belay.records.copied_errors import SIGNALS, Data, list_changes
-from django_belay.records.erasure import KEPT_META
+from django_belay.records.copied_errors import EXCEPTIONS, OUTCOMES, SIGNALS, Data, list_changes
+from django_belay.records.erasure import KEPT_META, KEPT_STEPS
+from django_belay.records.kept_keys import UNCHOSEN_KEYS
 from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Rows, Transaction
@@ -21,6 +22,7 @@ def erase(job_id: int, holder_ids: Sequence[int], transaction: Transaction) -> R
     ancestors = [Job(*row) for is_link, *row in rows if not is_link]
     deleted, emptied = select(Place.SCOPE, Trait.ERASE_ROW), select(Place.SCOPE, Trait.ERASE_PAYLOAD)
     lists = {"deleted": deleted, "emptied": emptied, "reasons": IDLE_REASONS, "kept": KEPT_META}
+    lists |= {"kept_steps": KEPT_STEPS, "unchosen": UNCHOSEN_KEYS}
     states = transaction.run("erase_payload", {"job_id": job_id, **{key: list(lists[key]) for key in lists}})
     if ancestors and states and states[0][1] is not None:
         read = partial(_read_data, transaction)
@@ -31,9 +33,8 @@ def erase(job_id: int, holder_ids: Sequence[int], transaction: Transaction) -> R
     return states
 
 
-def _read_data(
-    transaction: Transaction, job_id: int, clues: Sequence[str], names: Sequence[str]
-) -> Iterator[Data]:
-    params = {"job_id": job_id, "clues": list(clues), "names": list(names), "signals": list(SIGNALS)}
-    for place, key, data, payload, _ in transaction.run("find_job_data", params):
+def _read_data(transaction: Transaction, job_id: int, clues: Sequence[str]) -> Iterator[Data]:
+    lists = {"clues": clues, "exceptions": EXCEPTIONS, "outcomes": OUTCOMES, "signals": SIGNALS}
+    params = {"job_id": job_id, **{key: list(lists[key]) for key in lists}}
+    for place, key, data, payload in transaction.run("find_job_data", params):
         yield Data(place, key, payload if data is None else bytes(data), key)

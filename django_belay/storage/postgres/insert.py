@@ -16,7 +16,7 @@ from django_belay.contract.workflow_graph import duplicate_member_error, duplica
 from django_belay.exceptions import Conflict, JobNotFound, PayloadTooLarge
 from django_belay.records import succession
 from django_belay.records.debounce import is_next
-from django_belay.records.kept_keys import get_kept_name
+from django_belay.records.kept_keys import get_erased_key, get_kept_name
 from django_belay.records.key_conflicts import check_holder
 from django_belay.records.lines import successor_key
 from django_belay.storage.base import Inserted
@@ -176,6 +176,7 @@ def _insert_unique(
     params = _build_shared_params(job, pokes, now)
     params.update(input=json_text(job.input), unique_key=job.unique_key, unique_mode=job.unique_mode)
     params["kept_name"] = get_kept_name(job.unique_key, job.unique_mode)
+    params["erased_key"] = get_erased_key(job.unique_key, job.unique_mode)
     for job_id, state, holder_kind in run("insert_unique", params):
         if holder_kind is None or check_holder(job, job_id, holder_kind, now=now) is None:
             return [Inserted(job_id=job_id, state=state, duplicate=holder_kind is not None)]
@@ -214,7 +215,8 @@ def insert_rows(
         rows = _run_insert(run, "insert_jobs", params)
         if blind and rows and rows[0][0] is None and rows[0][2] is None:  # It has neither an ID nor a holder.
             kept_names = [row["kept_name"] for row in pending.values() if "kept_name" in row]
-            rows = blind.insert(partial(_run_insert, run), params, kept_names)
+            erased_keys = [row["erased_key"] for row in pending.values() if "erased_key" in row]
+            rows = blind.insert(partial(_run_insert, run), params, erased_keys, kept_names)
         if not rows:
             raise duplicate_workflow_error(new_workflow) if new_workflow else JobNotFound(parent.job_id)
         new_workflow = None  # A retry would find the members that were just inserted.
@@ -282,6 +284,8 @@ def _build_row(job: NewJob) -> dict[str, Any]:
             row[name] = value
     if kept_name := get_kept_name(job.unique_key, job.unique_mode):
         row["kept_name"] = kept_name
+    if job.unique_mode in ("window", "always") and (key := get_erased_key(job.unique_key, job.unique_mode)):
+        row["erased_key"] = key
     return row
 
 

@@ -9,6 +9,7 @@ from datetime import datetime
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
+from django_belay.records.kept_keys import list_erased_keys
 from django_belay.records.tags import TAG_SAMPLE
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.pins import PinMixin
@@ -56,7 +57,9 @@ class ReadMixin(PinMixin):
         return Job(*rows[0]) if rows else None
 
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
-        return [key for (key,) in self._look_up_keys("find_held_keys", {"keys": list(keys)})]
+        forms = {form: key for key in keys for form in (key, *list_erased_keys(key))}
+        rows = self._look_up_keys("find_held_keys", {"keys": list(forms)})
+        return list(dict.fromkeys(forms[form] for (form,) in rows))
 
     def list_key_holders(self, keys: Sequence[str], names: Sequence[str]) -> list[tuple[str, JSON]]:
         rows = self._look_up_keys("list_key_holders", {"keys": list(keys), "names": list(names)})

@@ -34,14 +34,14 @@ class BlindWriter:
     session: Session
     savepoint: Callable[[], AbstractContextManager[object]]
 
-    def insert(self, run: Run, params: Params, kept_names: list[str]) -> Rows:
+    def insert(self, run: Run, params: Params, erased_keys: list[str], kept_names: list[str]) -> Rows:
         """Run ``insert_jobs``, and let it look up the keys only if one of them is in use."""
 
         def insert(_: object) -> Rows:
             with self._attempt():
                 rows = run("insert_jobs", {**params, "looks_up": False})
-                # The kept keys come second, because pruning replaces a job with its kept key.
-                if all(is_added for _, is_added, *_ in rows) and self._are_free([], kept_names):
+                # These forms come second, because erasing and pruning replace a job's key with them.
+                if all(is_added for _, is_added, *_ in rows) and self._are_free(erased_keys, kept_names):
                     return rows
                 raise _Undo
             return run("insert_jobs", {**params, "looks_up": True})
@@ -66,7 +66,7 @@ class BlindWriter:
 
     def _are_free(self, keys: list[str], kept_names: list[str]) -> bool:
         """Return whether rows with these keys can be inserted, and leave none."""
-        if not kept_names:
+        if not (keys or kept_names):
             return True
         inserted = 0
         with self._attempt():

@@ -6,10 +6,11 @@ import gc
 import os
 import sqlite3
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import FunctionType, ModuleType
 from unittest import mock
+from weakref import ReferenceType
 
 import pytest
 
@@ -59,11 +60,14 @@ def finish_jobs(store: JournalStore, clock: SimClock, numbers: range) -> list[in
 def measure(store: JournalStore) -> int:
     """Count the objects and the bytes of buffers that the state and its indexes keep alive."""
     list(store.memory.indexes.expired(2**62))  # A sweep discards the leases of finished jobs.
+    store.find_needing_cleanup(since=datetime.fromtimestamp(0, UTC), limit=1)  # And the jobs that need none.
     skipped = {id(store.journal), id(store.memory.observers)}
     seen, pending, size = set(), [store.memory], 0
     while pending:
         item = pending.pop()
         if id(item) in seen or id(item) in skipped or isinstance(item, type | ModuleType | FunctionType):
+            continue
+        if isinstance(item, ReferenceType):  # SQLite's connection keeps one for each of up to 200 cursors.
             continue
         seen.add(id(item))
         size += 1 + (len(item) // 8 if isinstance(item, bytes | bytearray) else 0)

@@ -7,10 +7,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_belay.contract.actions import Erase, Freeze, Move, Reschedule, Unfreeze
+from django_belay.contract.actions import Dismiss, Erase, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.storage.base import Controlled, NewStep, Storage
+from django_belay.engine.options import DEFAULT_RETENTION
+from django_belay.storage.base import Controlled, JobFilter, NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, claim, get_states, make_awaiting
 
@@ -171,10 +172,36 @@ def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimCloc
     [event] = store.list_events(job.id)
     assert "secret" not in repr((after, step, event))
     assert store.list_signals(f"job:{job.id}") == []
-    assert (step.name, step.usd_micros, after.spent_usd_micros) == ("s", 7, 7)
+    assert (step.name, step.usd_micros, after.spent_usd_micros) == ("(erased 1)", 7, 7)
     assert after.errors == [{"error": "$erased", "attempt": 1}]
     assert after.result is None
     assert get_states(store, [job.id]) == ["failed"]
+
+
+@pytest.mark.parametrize("outcome", [Succeeded(b"1"), Failed(error={"error": "no"})])
+def test_erased_key_is_held_as_long_as_the_original(
+    store: Storage, clock: SimClock, outcome: Succeeded
+) -> None:
+    key = {"unique_key": "secret", "unique_mode": "always"}
+    [job] = add_running(store, clock, **key)
+    ack_job(store, clock, job, outcome)
+    for _ in range(2):
+        store.control(Erase(), [job.id], now=clock.now())
+        assert "secret" not in repr(store.get_job(job.id))
+        assert (add(store, clock, **key), store.find_held_keys(["secret"])) == ([job.id], ["secret"])
+    store.control(Dismiss(), [job.id], now=clock.now())
+    clock.advance(timedelta(days=400))
+    while store.prune_jobs(DEFAULT_RETENTION, now=clock.now()):
+        pass
+    assert store.list_jobs(JobFilter(), limit=1) == []
+    assert (add(store, clock, **key) == [job.id]) == isinstance(outcome, Succeeded)
+
+
+def test_erase_payload_keeps_the_schema(store: Storage, clock: SimClock) -> None:
+    [job] = add_running(store, clock, meta={"$schema": "north", "note": 1})
+    ack_job(store, clock, job, Succeeded(b"1"))
+    store.control(Erase(), [job.id], now=clock.now())
+    assert store.get_job(job.id).meta == {"$erased": True, "$schema": "north"}
 
 
 def test_erase_payload_replaces_result(store: Storage, clock: SimClock) -> None:

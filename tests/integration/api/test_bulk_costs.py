@@ -14,9 +14,6 @@ from django_belay.db import storage_for_client
 from django_belay.engine.supervisor.overdue import OverdueScanner
 from django_belay.exceptions import StorageError
 from django_belay.records import succession
-from django_belay.records.copied_errors import Data, list_changes
-from django_belay.records.error_copies import Copies
-from django_belay.records.reserved import CHILD_FAILURES
 from django_belay.storage.base import writes
 from django_belay.storage.base.erasure import erase
 from django_belay.testing import drain, override_belay
@@ -155,28 +152,13 @@ def test_frozen_jobs_are_unfrozen_together(monkeypatch):
     assert len(calls) == 1
 
 
-@pytest.mark.postgres
-def test_erasing_a_child_does_not_rewrite_the_recorded_errors_of_its_siblings(monkeypatch):
+def test_erasing_a_child_does_not_rewrite_the_recorded_errors_of_its_siblings():
     parent = scan_all.enqueue()
     drain()
     child = client.list_jobs(kind=scan.kind)[0]
-    calls = spy_on(monkeypatch, Copies, "_erase_text")
     assert client.erase_payload(child.id)
-    assert not [text for (_, text, _), _ in calls if "Cannot read page 0." in text]
     stored = b"".join(one.value or b"" for one in storage_for_client().storage.get_steps(parent.id))
     assert [f"page {number}.".encode() in stored for number in (0, COUNT - 1)] == [True, False]
-
-
-def test_erasing_a_child_decodes_only_the_list_of_failures_that_has_it(monkeypatch):
-    parent = scan_all.enqueue()
-    drain()
-    ids = range(987_001, 987_001 + COUNT)  # A short ID also occurs among the line numbers of a traceback.
-    child = replace(client.list_jobs(kind=scan.kind)[0].job, id=ids[0])
-    failures = ([{"job_id": pk, "max_attempts": 1, "errors": child.errors}] for pk in ids)
-    steps = [Data("step", "", envelope.encode(one), CHILD_FAILURES) for one in failures]
-    calls = spy_on(monkeypatch, envelope, "decode_or_opaque")
-    assert len(list(list_changes([child], [parent.refresh().job], lambda *_: steps))) == 1
-    assert {value[0]["job_id"] for _, value in calls} == {child.id}
 
 
 def test_erasures_are_sent_in_short_requests(clock):

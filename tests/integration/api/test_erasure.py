@@ -1,6 +1,5 @@
 """Erasing a job covers what was copied from it, and erasing by tag covers a customer's whole work."""
 
-import base64
 import json
 import logging
 from contextlib import suppress
@@ -9,16 +8,16 @@ from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connections, transaction
+from django.db import transaction
 
 from django_belay import Workflow, bulk, client, job, schedules, step, workflows
 from django_belay.contract.error_entry import is_dismissed
 from django_belay.db import storage_for_client
 from django_belay.exceptions import Cancel, JobError
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job
 from django_belay.problems import find_problems
 from django_belay.testing import drain, override_belay, simulated_time
+from tests.integration.markers import find_text
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,23 +39,7 @@ def clock():
 
 
 def find_secret():
-    """Return the table of each stored value that has the secret, also in base64."""
-    wait_for_index()
-    data = SECRET.encode()
-    forms = [data, *(base64.b64encode(b"x" * shift + data)[4:-4] for shift in range(3))]
-    found = []
-    for database in map(connections.__getitem__, {"default", Job.objects.db}):
-        with database.cursor() as cursor:
-            for table in database.introspection.table_names(cursor):
-                if table.startswith("belay_"):
-                    cursor.execute(f"SELECT * FROM {table}")
-                    values = [value for row in cursor.fetchall() for value in row]
-                    texts = [
-                        bytes(one) if isinstance(one, bytes | memoryview) else str(one).encode()
-                        for one in values
-                    ]
-                    found += [table for text in texts if any(form in text for form in forms)]
-    return found
+    return sorted(find_text(SECRET))
 
 
 def erase(*arguments):
@@ -454,7 +437,7 @@ def test_what_the_caller_captures_does_not_select_a_schedule():
     schedules.put("everyone", "@hourly", wait)
     with override_belay(META=[f"{__name__}.capture"], IDENTITY_META=[]):
         token = META.set({"customer": 7})
-        assert erase("--tag=customer=7") == "0 done, 0 remaining\n"
+        assert "No job or schedule has these tags" in erase("--tag=customer=7")
         META.reset(token)
 
 
@@ -556,68 +539,26 @@ def test_the_stored_state_of_a_celery_task_is_erased_but_not_its_revocation(cloc
 
 
 @job(kind="erasure.report", max_attempts=1)
-def report(text: str, fails: bool = False):
-    if fails:
-        raise ConnectionError(f"Could not send {text}")
+def report(text: str): ...
 
 
 @job(kind="erasure.relay")
-def relay(ctx, way: str, customers: list[int], waits: bool = False):
+def relay(ctx, way: str, customers: list[int]):
     """Several customers' work, which takes a child's message out of its exception."""
     inputs = [{"name": SECRET, "customer": pk} for pk in customers]
     error, *_ = ctx.map_children("read", read, inputs, return_exceptions=True)
-    if waits:
-        mail("later")
-        ctx.wait_signal("go")
     message = error.errors[-1]["error"]
-    if way == "step":
-        mail(message)
-    elif way == "failing sibling":
-        ctx.spawn("report", report, {"text": message, "fails": True})
-    elif way != "result":
-        ctx.call(report, message if way == "sibling" else str(error))
-    return message if way == "result" else None
+    return message if way == "result" else ctx.call(report, message)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "way", ["sibling", "failing sibling", "sibling with the exception", "result", "step"]
-)
-def test_a_message_that_the_application_has_passed_on_is_reported_until_it_is_erased(way):
-    parent = relay.enqueue(way, [7])
+@pytest.mark.parametrize("way", ["result", pytest.param("sibling", marks=pytest.mark.release)])
+def test_an_ancestor_outside_the_selection_is_named(way):
+    parent = relay.enqueue(way, [7, 8])
     work()
-    [holder] = client.list_jobs(kind=report.kind) or [parent]
-    for flags in ["--dry-run"], [], ["--cancel-all"]:
+    for flags in ["--dry-run"], [], []:
         output = erase("--tag=customer=7", *flags)
-        assert f"job {holder.id} has the text of its error" in output
-    assert "ERROR" in output
-    assert not is_erased(holder)
-    holder.erase_payload()
-    assert "ERROR" not in erase("--tag=customer=7")
-    assert find_secret() == []
-
-
-@pytest.mark.release
-def test_a_message_that_is_passed_on_after_the_first_erasure_is_reported():
-    parent = relay.enqueue("sibling", [7], waits=True)
-    work()
-    assert "ERROR" in erase("--tag=customer=7")
-    parent.signal("go")
-    work()
-    [sibling] = client.list_jobs(kind=report.kind)
-    for _ in range(2):
-        assert f"job {sibling.id} has the text of its error" in erase("--tag=customer=7")
-    sibling.erase_payload()
-    assert "ERROR" not in erase("--tag=customer=7")
-    assert find_secret() == []
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("way", ["sibling", "result"])
-def test_a_message_that_another_customers_job_has_raised_too_is_no_obstacle(way):
-    relay.enqueue(way, [7, 8])
-    work()
-    assert "ERROR" not in erase("--tag=customer=7")
+        assert f"Job {parent.id} keeps its own data, which may repeat the error" in output
+        assert ("ERROR" in output, is_erased(parent)) == (False, False)
 
 
 def test_a_search_erases_a_job_that_has_continued_without_the_value():

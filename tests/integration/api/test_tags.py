@@ -280,7 +280,7 @@ def test_an_erasure_is_incomplete_while_a_digest_has_a_retired_key():
             command("tag")
     with override_belay(ENCRYPTION_KEYS=[OTHER_KEY, KEY]):
         assert command("erase", "--tag=document_id=1").endswith("2 done, 0 remaining\n")
-    assert command("erase", "--tag=document_id=1") == "0 done, 0 remaining\n"
+    assert command("erase", "--tag=document_id=1").startswith("0 done, 0 remaining\n")
 
 
 @pytest.mark.release

@@ -58,7 +58,7 @@ def test_traits_that_stored_histories_depend_on():
     assert set(select(Place.STEP, Trait.HIDDEN)) == {
         "$woke:$timeout:", "$sharing:", "$sharing:key:", "$sharing:gap", "$throttled:", "$free_retry",
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
-        "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$abort:call:@undo:", "$saved:", "$forced:", "$now:",
+        "$effects:", "$erased:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$abort:call:@undo:", "$saved:", "$forced:", "$now:",
         "$sharing:unfrozen:", "$sharing:retried:", "$sharing:rules:", "$again:", "$sharing:raised:", "$sharing:accepted:",
         "$sharing:callback:", "$sharing:race:", "$sharing:handler:",
     }  # fmt: skip

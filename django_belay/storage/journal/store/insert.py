@@ -14,6 +14,7 @@ from django_belay.exceptions import Conflict, StorageError
 from django_belay.records import replacement, succession
 from django_belay.records.arguments import without_details
 from django_belay.records.debounce import is_next
+from django_belay.records.kept_keys import get_erased_key
 from django_belay.records.key_conflicts import check_holder
 from django_belay.records.lines import get_serial_key, is_successor, successor_key
 from django_belay.records.messages import get_first_id
@@ -261,6 +262,8 @@ class Inserter:
             holder_id = holder_id or self._txn.find_key_holder(key)
         elif key is not None and job.unique_mode in WINDOWED:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
+            if holder_id is None and (erased_key := get_erased_key(key, job.unique_mode)):
+                holder_id = indexes.find_retained_key(erased_key)
         if holder_id is None:
             kept = find_kept_key(self._txn, key, job.unique_mode)
             return (Inserted(kept["id"], kept["state"], duplicate=True), kept["kind"]) if kept else None

@@ -16,6 +16,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL, State
 from django_belay.records.erasure import ERASED
+from django_belay.records.kept_keys import list_erased_keys
 from django_belay.records.lines import SERIAL_LINE
 from django_belay.records.messages import CONTINUED, Inbox, get_first_id, has_continued
 from django_belay.records.reserved import TAGS_KEY
@@ -107,7 +108,7 @@ class ReadOperations(Operations):
             for key in keys
             if key in indexes.open_keys
             or key.removeprefix(SERIAL_LINE) in indexes.lines
-            or indexes.find_retained_key(key)
+            or any(map(indexes.find_retained_key, (key, *list_erased_keys(key))))
             or find_kept_key(txn, key, "always")
         ]
 

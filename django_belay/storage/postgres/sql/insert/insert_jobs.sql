@@ -19,13 +19,14 @@ WITH given AS MATERIALIZED (
         max_attempts int, partition_key text, ready_at timestamptz, workflow_id text,
         wf_name text, wf_deps text[], wf_ignore text[], cron_name text,
         cron_slot timestamptz, unique_key text, unique_mode text, parent_id bigint,
-        budget_usd_micros bigint, budget_tokens bigint, errors jsonb, kept_name text, next_key text, called_key text)
+        budget_usd_micros bigint, budget_tokens bigint, errors jsonb, kept_name text, erased_key text,
+        next_key text, called_key text)
     ) WITH ORDINALITY AS g (
       kind, queue, input, meta, state, priority,
       max_attempts, partition_key, ready_at, workflow_id,
       wf_name, wf_deps, wf_ignore, cron_name,
       cron_slot, unique_key, unique_mode, parent_id,
-      budget_usd_micros, budget_tokens, errors, kept_name, next_key, called_key, n)
+      budget_usd_micros, budget_tokens, errors, kept_name, erased_key, next_key, called_key, n)
    WHERE {same_job}
      AND (SELECT j.id FROM belay_jobs AS j, generate_series(1, (SELECT 1))
            WHERE j.workflow_id = ANY (ARRAY[(SELECT %(new_workflow)s::text WHERE {looks_up} OR NOT %(is_unused_id)s::bool)])
@@ -46,7 +47,7 @@ drawn AS MATERIALIZED (
         WHERE g.looks_up AND (g.unique_mode = 'incomplete' OR g.called_key IS NOT NULL))
       UNION ALL
       (SELECT j.id, j.state, j.kind, false FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-        WHERE g.looks_up AND g.unique_mode IN ('window', 'always') AND j.unique_key = ANY (ARRAY[g.unique_key])
+        WHERE g.looks_up AND g.unique_mode IN ('window', 'always') AND j.unique_key = ANY (ARRAY[g.unique_key, g.erased_key])
           AND j.unique_mode IN ('window', 'always')
         ORDER BY j.unique_key LIMIT 1)
       UNION ALL

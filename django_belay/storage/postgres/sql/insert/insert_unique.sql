@@ -5,7 +5,8 @@
 -- The lookup steers the planner as _held_calls.sql does, because a plan made for a small table would scan it.
 WITH holder AS (
   (SELECT j.id, j.state, j.kind FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-   WHERE j.unique_key = ANY (ARRAY[(SELECT %(unique_key)s::text)]) AND j.unique_mode IN ('window', 'always')
+   WHERE j.unique_key = ANY ((SELECT ARRAY[%(unique_key)s::text, %(erased_key)s::text])::text[])
+     AND j.unique_mode IN ('window', 'always')
    ORDER BY j.unique_key LIMIT 1)
   UNION ALL
   (SELECT j.id, j.state, j.kind FROM (SELECT (SELECT %(kept_name)s::text)) AS kept (name), LATERAL ({kept_key}) AS j)

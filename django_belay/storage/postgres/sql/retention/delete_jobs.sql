@@ -16,7 +16,8 @@ WITH steps AS (
   RETURNING j.id, j.kind, j.state, j.unique_key, j.unique_mode
 )
 INSERT INTO belay_signals (scope, name, payload)
-SELECT '$kept_key', left(encode(sha256(convert_to(j.unique_key, 'UTF8')), 'hex'), 32),
+SELECT '$kept_key', CASE WHEN starts_with(j.unique_key, '$erased:') THEN split_part(j.unique_key, ':', 2)
+                         ELSE left(encode(sha256(convert_to(j.unique_key, 'UTF8')), 'hex'), 32) END,
        jsonb_build_object('id', j.id, 'kind', j.kind, 'state', j.state)
   FROM jobs AS j
  WHERE j.unique_mode = 'always' AND (j.state = 'succeeded' OR j.id IN (SELECT s.job_id FROM steps AS s WHERE s.is_fork))
