@@ -47,17 +47,14 @@ def has_perm(request: HttpRequest, codename: str) -> bool:
 def _in_trusted_schema(view: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a view so that it rejects a tenant's users, whatever permissions it or a subclass checks.
 
-    The other users reach every tenant's jobs, also from the template, which is rendered later.
+    The other users reach every tenant's jobs. That ends with the view, so a template must not call the client.
     """
 
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         access.require_trusted_schema(request)
         with reach.every_schema():
-            response = view(request, *args, **kwargs)
-        if isinstance(response, TemplateResponse) and reach.get_tenant():
-            response.render = reach.every_schema()(response.render)  # type: ignore[method-assign]
-        return response
+            return view(request, *args, **kwargs)
 
     return wrapper
 

@@ -6,10 +6,11 @@ from datetime import datetime
 
 from django.utils.translation import gettext as _
 
-from django_belay import client, conf, queues
+from django_belay import conf, queues
 from django_belay._api.timezones import to_utc
 from django_belay.contract.admission import Room
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
+from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
 from django_belay.problems.rates import read_units_spent
@@ -56,7 +57,9 @@ def _find_room(job: Job, options: QueueOpts, now: datetime) -> Room:
     running = (
         Job.objects.using(job._state.db).running().filter(queue=job.queue, lease_until__gt=now).order_by()
     )
-    key = partition.get_key(getattr(client.get_row(job.pk), partition.column)) if partition else ""
+    key = ""
+    if partition:
+        key = partition.get_key(getattr(storage_for_client().storage.get_job(job.pk), partition.column))
     spent = 0
     if limits.rate:
         spent = read_units_spent({job.queue: limits.rate}, conf.clock().now(), key=key)[job.queue]
