@@ -211,10 +211,10 @@ class _Wrapping:
 
 def wrap_callbacks(
     connection: Any, start: int, is_wanted: Callable[[Callback], bool], call: Callable[..., None]
-) -> bool:
+) -> list[bool]:
     """At the commit, pass the wanted callbacks from an index on to ``call(callback, is_robust=...)``.
 
-    Return whether there are any. One that is already wrapped keeps its wrapper. This needs ``watch_commits()``.
+    Return whether each is robust. One that is already wrapped keeps its wrapper. This needs ``watch_commits()``.
     """
     pending = connection.run_on_commit[start:]
     taken = {id(entry[0]) for _, one, _ in pending if type(one) is _Wrapping for entry in one.entries}
@@ -225,7 +225,7 @@ def wrap_callbacks(
     ]
     if entries:
         connection.on_commit(_Wrapping(entries, call))
-    return bool(entries)
+    return [is_robust for _, _, is_robust in entries]
 
 
 def _apply_wrappings(entries: list[Any]) -> None:

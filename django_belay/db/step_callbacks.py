@@ -33,8 +33,9 @@ class StepCallbacks:
     def run_with(self, runner: CallbackRunner) -> None:
         connection = self._connection
         added = count_commit_callbacks(connection, has_priority) - self._earlier
-        if added > 0 and wrap_callbacks(connection, -added, _can_be_lost, runner.call):
-            EngineCallback(connection, lambda: None, runner.skip)
+        if added > 0 and (robust := wrap_callbacks(connection, -added, _can_be_lost, runner.call)):
+            runner.begin(is_robust=all(robust))
+            EngineCallback(connection, runner.end, runner.skip)
 
 
 def _can_be_lost(callback: object) -> bool:

@@ -39,6 +39,12 @@ def find_job_transaction() -> JobTransaction | None:
 
 
 class CallbackRunner(Protocol):
+    def begin(self, *, is_robust: bool) -> None:
+        """Note that a transaction has callbacks. Its commit then calls ``end()`` after them, or else ``skip()``."""
+        ...
+
+    def end(self) -> None: ...
+
     def call(self, callback: Callable[[], object], *, is_robust: bool) -> None:
         """Call a commit callback, and handle its exceptions."""
         ...

@@ -12,7 +12,9 @@ from django.db import connection, transaction
 from django.urls import reverse
 
 from django_belay import client, step
-from django_belay.exceptions import ReplayDiverged
+from django_belay.db import storage_for_client
+from django_belay.engine.durable.history.callbacks import Callbacks
+from django_belay.exceptions import LeaseLost, ReplayDiverged
 from django_belay.problems import find_problems
 from django_belay.testing import drain
 from tests.integration.api import programs
@@ -100,6 +102,40 @@ def test_callback_gets_the_attempts_of_its_step(options, failures, attempts, sta
         ctx.sleep("pause", 60)
 
     assert (run(main), len(done), Group.objects.count()) == (state, attempts, 1)
+
+
+def crash_after_commit(main):
+    def die(*args, **kwargs):
+        raise LeaseLost
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Callbacks, "call", die)
+        patch.setattr(Callbacks, "skip", lambda self: None)
+        handle = start(main)
+    programs.expire_leases()
+    return handle
+
+
+@pytest.mark.parametrize("main", [atomic_step, named_step, step_in_a_block, async_job])
+def test_crash_before_the_callback_freezes_the_job(main):
+    handle = crash_after_commit(main)
+    assert settle(handle) == "paused"
+    assert "Step 'sign_up#1' committed, but its on_commit() callback may not have run" in last_error(handle)
+    client.accept_divergence(handle.id)
+    assert (settle(handle), Group.objects.count()) == ("succeeded", 1)
+
+
+def test_crash_before_a_robust_callback_is_a_warning():
+    handle = crash_after_commit(
+        lambda: step(name="mail", atomic=True)(lambda: transaction.on_commit(list, robust=True))()
+    )
+    assert settle(handle) == "succeeded"
+    assert "callback may not have run" in reported()
+
+
+def test_only_a_step_with_callbacks_records_them():
+    handle = start(lambda: step(name="create", atomic=True)(lambda: Group.objects.create().pk)())
+    assert [one.name for one in storage_for_client().storage.get_steps(handle.id)] == ["create#1"]
 
 
 def test_each_lost_callback_needs_its_own_acceptance():

@@ -25,8 +25,8 @@ ways to be cancelled, and each releases the flight once and never books the hote
   marker and enqueues a *cleanup job*, which runs ``trip()`` on the cancelled job's history. ``book("flight")``
   returns its recorded result, the wait has no outcome and raises ``Cancel``, and the handler runs as above.
 
-A job without known cleanup code gets ``Cancel`` from whichever status check finds the request.
-``Steps.defers_cancel`` selects between the two rules. ``records/cleanup.py`` defines the markers, ``cleanup_code``
+A job without known cleanup code gets ``Cancel`` from whichever status check finds the request, except the one
+after a step's result. ``Steps.defers_cancel`` selects between the two rules. ``records/cleanup.py`` defines the markers, ``cleanup_code``
 and ``stack`` recognize cleanup code, and ``progress`` limits how far a cleanup job replays.
 """
 
@@ -59,6 +59,7 @@ from django_belay.engine.durable.cleanup.cleanup_code import (
     is_unwinding,
 )
 from django_belay.engine.durable.cleanup.progress import find_last_outcome
+from django_belay.engine.durable.history.callbacks import warn_of_lost
 from django_belay.engine.durable.history.exception_records import restore_exception
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.durable.history.steps import Steps
@@ -156,6 +157,8 @@ class Cleanup:
         """Prepare to resume the job, or raise the reason why it cannot resume. This blocks."""
         if self.is_cleanup_job:
             self.job, self._number, self._past = load_cancelled_job(self._run, self._services, self._steps)
+        warn_of_lost(self._steps, self._run.job.id)
+        if self.is_cleanup_job:
             return
         records = self._steps.history.steps
         if REPLACED in records:

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from django_belay.contract import envelope
-from django_belay.contract.job import Step
+from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history.callbacks import Callbacks
@@ -26,8 +26,8 @@ from django_belay.records.compensations import BlockResult, get_ended_step
 from django_belay.records.reserved import COST, FREE_RETRY
 from django_belay.records.step_history import Header
 from django_belay.records.value_types import describe_types, restore_types
-from django_belay.storage.base import NewStep, StepWritten
-from django_belay.storage.base.job_transaction import WatchedTransaction
+from django_belay.storage.base import NewStep, StepWritten, Storage
+from django_belay.storage.base.job_transaction import WatchedCallbacks, WatchedTransaction
 from django_belay.storage.base.steps import PendingStep
 
 __all__ = ["RecordedValue", "StepSpec", "Steps", "foreign_step_error"]
@@ -182,6 +182,7 @@ class Steps(StepCosts):
                 with self._run.uninterrupted(), self.write_lock:
                     self._write(step)
 
+        runner = self._take_callbacks(spec, [one.callbacks for one in transactions])
         with self.write_lock:
             marker = self._name_marker(step.name, charged)
             status = self._write_marker(marker, step.name, charged, CHARGED, holds_place=self.has_tasks)
@@ -190,19 +191,33 @@ class Steps(StepCosts):
                 storage = transactions[0].get_recorder(self._services.storage, after=marker)
             if storage:
                 with self._services.gate:
-                    if not self._put(storage.pinned_to([self._run.job]), step).inserted:
+                    if not self._put_in_transaction(storage, step, runner).inserted:
                         # Another run has committed this step. Roll back, and start again with its record.
                         transactions[0].set_rollback()
                         raise Snooze(self._services.clock.now())
             self._remember(step, step.value, header)
         self._uncommitted[step.name] = uncommitted
         self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
-        for transaction in transactions:
-            transaction.callbacks.run_with(self._create_runner(spec))
-        self._raise_if_stopped(status)
+        self._check_after_result(status)
 
-    def _create_runner(self, spec: StepSpec) -> Callbacks:
-        return Callbacks(self._run, self._services, self, spec.name, spec.get_callback_delay)
+    def _take_callbacks(self, spec: StepSpec, watched: Sequence[WatchedCallbacks]) -> Callbacks:
+        runner = Callbacks(self._run, self._services, self, spec.name, spec.get_callback_delay)
+        for callbacks in watched:
+            callbacks.run_with(runner)
+        return runner
+
+    def _put_in_transaction(self, storage: Storage, step: NewStep, runner: Callbacks) -> StepWritten:
+        storage = storage.pinned_to([self._run.job])
+        if due := runner.build_due():  # It goes first, because the step's cost locks the job's row.
+            self._put(storage, due)
+        return self._put(storage, step)
+
+    def _check_after_result(self, status: RunStatus) -> None:
+        """Check that the run may continue. A job that was cancelled during a step gets its value, and stops later."""
+        if status.cancel_requested and not self.is_cancel_requested and status.is_held_by(self._run.lease):
+            self._budgets.check(status, is_cancelled=self.defers_cancel)
+            self.defers_cancel = True
+        self._raise_if_stopped(status)
 
     def _mark_transaction(self, name: str) -> None:
         """Place a step after all records so far."""
@@ -328,7 +343,7 @@ class Steps(StepCosts):
             self._services.rollups.count_cost(self._run.job, step)
         self._restart_if_overtaken(step.name, written)
         self._remember(step, written.value, header if written.inserted else None)
-        self._raise_if_stopped(written.status)
+        self._check_after_result(written.status)
         self._check_costs()
         return decoded if written.inserted else envelope.decode(written.value)
 
@@ -343,8 +358,7 @@ class Steps(StepCosts):
                     value = body()
                     unrecorded_cost = resolve_cost(spec.cost, value)
                 run.check()
-                for callbacks in watched:
-                    callbacks.run_with(self._create_runner(spec))
+                runner = self._take_callbacks(spec, watched)
                 self.blocks.record_ended(self)
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
@@ -352,7 +366,7 @@ class Steps(StepCosts):
                 unrecorded_cost = FREE
                 self._committing.add(step.name)
                 self._renew_place(step.name)
-                written: StepWritten | PendingStep = self._put(storage.pinned_to([run.job]), step)
+                written: StepWritten | PendingStep = self._put_in_transaction(storage, step, runner)
                 if not written.inserted:
                     raise _AlreadyRecorded
         except _AlreadyRecorded:
