@@ -6,7 +6,8 @@ A canvas chooses the IDs of its tasks before it sends them. It is therefore reco
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any
@@ -38,14 +39,23 @@ def _record(method: Callable[..., Any], describe: Callable[..., running.Task]) -
         app = self if isinstance(self, Celery) else self.app
         if app.conf.task_always_eager:  # The result is not stored, so a later run could not read it.
             return send()
+        task = app.current_worker_task
+        if task and options.get("task_id") == task.request.id:  # This is the running task's own retry.
+            return send()
         decode = partial(_decode, app, options.get("result_cls"))
-        token = _is_sending.set(True)
-        try:
+        with unrecorded():
             return caller.send_task_once(describe(self, *args, **options), send, _encode, decode)
-        finally:
-            _is_sending.reset(token)
 
     return send_once
+
+
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    token = _is_sending.set(True)
+    try:
+        yield
+    finally:
+        _is_sending.reset(token)
 
 
 def _describe_task(

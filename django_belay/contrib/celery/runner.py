@@ -18,7 +18,7 @@ from django_belay._api.outcome_signals import task_listeners
 from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import DIFFERENCE
-from django_belay.contrib.celery import _compat, unique_key
+from django_belay.contrib.celery import _compat, recorded_sends, unique_key
 from django_belay.contrib.celery.canvas import CHORD_UNLOCK
 from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation, stores_errors
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
@@ -28,6 +28,7 @@ from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.contrib.celery.tags import note_header
 from django_belay.db import storage_for_client
 from django_belay.engine.contexts.sync_context import JobContext, get_job_run
+from django_belay.engine.durable.short_calls.foreign_tasks import record_restart
 from django_belay.engine.endings.exits import is_successful_exit
 from django_belay.engine.endings.outcomes import EXITED, set_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Snooze
@@ -108,7 +109,8 @@ class TaskRunner:
         if isinstance(expires := options.get("expires"), int | float):
             options["expires"] = (job.cron_slot or job.inserted_at) + timedelta(seconds=expires)
         try:
-            self._task.apply_async(args, kwargs, **{**options, "task_id": self._run.task_id})
+            with recorded_sends.unrecorded():
+                self._task.apply_async(args, kwargs, **{**options, "task_id": self._run.task_id})
         except Exception as error:
             set_retry_time(error, None)
             raise
@@ -197,6 +199,7 @@ class TaskRunner:
             _moves[job.id, job.inserted_at] = {"queue": options["queue"], "priority": options["priority"]}
             task_listeners[job.kind] = _move_job
             retry_at = max(retry_at, self._now() + REQUEUE_DELAY)
+        record_restart(get_job_run(self._context))
         self._record("retrying", message)
         if not isinstance(error, Exception) or job.attempt + SPARE_ATTEMPTS >= job.max_attempts:
             raise Snooze(retry_at)

@@ -198,7 +198,9 @@ class SideEffects:
         if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
             skipped = [index for index, (_, sends) in list(self._replaced.items()) if sends] + self._passed
             positions = (calls.history.get_position(self._names[index]) for index in skipped)
-            path_checks.check_new_call(calls, description, min(positions, default=None))
+            # An extension's own retry keeps the steps and nothing else, and its sends had no records up to 2.0.
+            if skipped or not self._run.definition.extension:
+                path_checks.check_new_call(calls, description, min(positions, default=None))
 
     def begin(
         self, call: str, *, is_send: bool = False, saved: str | None = None, kind: str | None = None

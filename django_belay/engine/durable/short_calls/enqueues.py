@@ -34,7 +34,7 @@ MAX_SPELLINGS = 256
 def get_effects(job_run: DurableRun) -> SideEffects | None:
     """Return the run's side effects, or ``None`` if this call must insert its jobs regardless of them."""
     run = job_run.run
-    if is_handling_interrupt() or run.definition.extension:
+    if is_handling_interrupt():
         return None
     if run is not active_run() and not job_run.steps.is_read_only:  # The job has forked a process.
         return None

@@ -10,6 +10,7 @@ from django_belay._compat.cpython import is_logging
 from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.arguments.fingerprints import describe
 from django_belay.engine.durable.calls.identities import list_digests
+from django_belay.engine.durable.calls.snoozes import record_snooze
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.short_calls import enqueues, legacy
 
@@ -59,3 +60,9 @@ def send_once[T](
     else:
         remember(pieces)
     return handle
+
+
+def record_restart(job_run: DurableRun) -> None:
+    """Make a task that its framework retries send everything again, as after a snooze. This blocks."""
+    if job_run.has_calls and job_run.effects.has_calls:
+        record_snooze(job_run.calls, job_run.run)
