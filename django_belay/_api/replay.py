@@ -17,6 +17,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
 from django_belay.db.instances import locate_instance
+from django_belay.engine.durable.compensations.compensation_job import load_undos
 from django_belay.engine.execution.replay import (
     add_earlier_divergences,
     find_broken_compensation,
@@ -97,6 +98,7 @@ def check_compensations(job: Job, records: Sequence[Step], services: Services) -
         return None
     # No row is read, because the release's migrations may not have been applied yet.
     services = replace(services, hooks=replace(services.hooks, load_instance=locate_instance))
+    load_undos(services, job.kind)
     with _rolled_back():  # Decoding can run the project's validators.
         return find_broken_compensation(job, services, records)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextvars import Context
 from inspect import isfunction
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from django_belay._compat import lazy_imports
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.caller.step_definition import RESULT, StepDefinition
 from django_belay.engine.run import current_run
@@ -42,7 +44,10 @@ def find_definition(function: object) -> StepDefinition | None:
 
 def find_step(module: str, name: str) -> Callable[..., Any] | None:
     """Return the step that a loaded module defines or, if the step has moved, imports."""
-    members = set(map(id, list(getattr(sys.modules.get(module), "__dict__", {}).values())))
+    namespace = getattr(sys.modules.get(module), "__dict__", {})
+    members = set(map(id, list(namespace.values())))
+    if lazy_imports.find_target(namespace.get(name)):
+        members.add(id(Context().run(namespace[name].resolve)))
     steps = [step for step, known in list(_definitions.items()) if known.name == name and id(step) in members]
     return max(steps, key=lambda step: step.__module__ == module, default=None)
 

@@ -7,9 +7,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from django_belay._compat.lazy_imports import LAZY_IMPORT
 from django_belay.engine.caller.sequences import get_caller
 from django_belay.engine.contexts.async_context import get_async_context
 from django_belay.engine.contexts.sync_context import get_context
+from django_belay.engine.durable.cleanup.cleanup_code import load_steps
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Cancel
@@ -67,6 +69,8 @@ def _withdraw_cancellation(job_run: DurableRun) -> None:
 
 def _begin(job_run: DurableRun) -> None:
     """Give a cleanup job's code the cancelled job's identity, and a continuation's code its schedule."""
+    if LAZY_IMPORT:
+        load_steps(job_run.run.definition.function)
     if job_run.has_calls:
         job_run.calls.check_stop()
         if job_run.job is not job_run.run.job:

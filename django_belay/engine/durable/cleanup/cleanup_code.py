@@ -5,7 +5,8 @@ and a cancellation does not interrupt a ``finally`` block.
 
 A function has cleanup code if it catches ``Cancel`` by name, or may make a durable call while it unwinds. So
 ``finally: release(seat)`` counts if ``release`` is a step, or is a project function that names one, but
-``finally: file.close()`` does not. The search follows names through the project's code and never runs any of it.
+``finally: file.close()`` does not. The search follows names through the project's code. It runs none of it, except
+to finish the lazy imports among those names.
 """
 
 from __future__ import annotations
@@ -16,11 +17,14 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from contextvars import Context
 from functools import lru_cache, partial
+from importlib.machinery import PathFinder
 from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from django_belay._compat import lazy_imports
 from django_belay.exceptions import Cancel
 
 _DURABLE_METHODS = frozenset({"step", "spawn", "spawn_many", "map_children"})
@@ -43,6 +47,12 @@ def has_compensations(function: Callable[..., Any]) -> bool:
     return any("on_abort" in _list_names(found.__code__) for found in functions)
 
 
+@lru_cache(maxsize=1024)
+def load_steps(function: Callable[..., Any]) -> None:
+    """Import the steps that a job's function names lazily, so that they count as defined at startup."""
+    list(_follow([function], set(), get_package(function)))
+
+
 def get_package(function: Callable[..., Any]) -> str:
     """Return a function's top-level package, which counts as project code even if it is installed."""
     return (getattr(function, "__module__", None) or "").partition(".")[0]
@@ -58,8 +68,8 @@ def is_unwinding(frame: FrameType, package: str) -> bool:
 def _handles_cancel(function: FunctionType, package: str) -> bool:
     """Return whether a function catches ``Cancel`` by name, or makes durable calls while it unwinds."""
     code = function.__code__
-    namespace = _get_namespace(function)
     all_names = _list_names(code)
+    namespace = _get_namespace(function, all_names, package)
 
     def may_make_durable_call(names: set[str]) -> bool:
         if names & _DURABLE_METHODS:
@@ -111,7 +121,7 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
             continue
         seen.add(key)
         if kind is ModuleType:
-            pending += [(vars(value)[name], names) for name in names & vars(value).keys()]
+            pending += [(_get_member(value, name, package), names) for name in names]
         elif kind is partial:
             pending.append((value.func, names))
         elif kind in (staticmethod, classmethod, MethodType):
@@ -123,7 +133,7 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
             elif is_project(value.__globals__.get("__name__", ""), package):
                 yield value
                 names = _list_names(value.__code__)
-                namespace = _get_namespace(value)
+                namespace = _get_namespace(value, names, package)
                 pending += [(namespace[name], names) for name in names & namespace.keys()]
         elif issubclass(kind, type):  # A class leads to its methods and bases.
             module = vars(value).get("__module__")
@@ -135,8 +145,11 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
 
 def is_project(module: str, package: str) -> bool:
     """Return whether a module is in the job's ``package``, or is neither installed nor part of Python."""
+    return _is_project_path(module, getattr(sys.modules.get(module), "__file__", None) or "", package)
+
+
+def _is_project_path(module: str, path: str, package: str) -> bool:
     top = module.partition(".")[0]
-    path = getattr(sys.modules.get(module), "__file__", None) or ""
     is_library = top in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
     return top != "django_belay" and (top == package or not is_library)
 
@@ -145,8 +158,31 @@ def _is_step(function: FunctionType) -> bool:
     return function.__globals__.get("__name__") == "django_belay.steps" and "__wrapped__" in vars(function)
 
 
-def _get_namespace(function: FunctionType) -> dict[str, Any]:
+def _get_member(module: ModuleType, name: str, package: str) -> Any:
+    if name not in vars(module) and lazy_imports.is_lazy_submodule(module, name):
+        return _import(module.__name__, partial(getattr, module, name), package)
+    return _resolve(vars(module).get(name), package)
+
+
+def _resolve(value: Any, package: str) -> Any:
+    target = lazy_imports.find_target(value)
+    return value if target is None else _import(target, value.resolve, package)
+
+
+def _import(target: str, load: Callable[[], Any], package: str) -> Any:
+    """Finish a lazy import outside the job's context, unless it would load Python's own modules or a new library."""
+    top = target.partition(".")[0]
+    with suppress(Exception):  # The job gets the error if it uses the name.
+        spec = None if top in sys.modules else PathFinder.find_spec(top)
+        path = str(spec.origin or spec.submodule_search_locations) if spec else ""
+        if top == "django_belay" or _is_project_path(top, path, package):
+            return Context().run(load)
+    return None
+
+
+def _get_namespace(function: FunctionType, names: set[str], package: str) -> dict[str, Any]:
     namespace = dict(function.__globals__)
+    namespace |= {name: _resolve(namespace[name], package) for name in names & namespace.keys()}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable is not set yet.
             namespace[name] = cell.cell_contents

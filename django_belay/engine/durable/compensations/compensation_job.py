@@ -10,18 +10,21 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 
+from django_belay._compat.lazy_imports import LAZY_IMPORT
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, Step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.caller import known_steps
 from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.caller.step_definition import CostOption
+from django_belay.engine.durable.cleanup.cleanup_code import load_steps
 from django_belay.engine.durable.compensations.awaited_children import end_report, stop_children
 from django_belay.engine.durable.compensations.ownership import take_compensations
 from django_belay.engine.durable.compensations.resolution import Mismatch, resolve
 from django_belay.engine.durable.compensations.settlement import settle
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import report_child_work
+from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Snooze
 from django_belay.inputs import InputCodec
 from django_belay.records.child_work import list_spawns
@@ -50,6 +53,7 @@ def get_definition(original: JobDefinition) -> JobDefinition:
 def _compensate(**_input: Any) -> None:
     job_run = current_job_run.get()
     assert job_run is not None
+    load_undos(job_run.services, job_run.run.definition.kind)
     with job_run.run.engine():
         job_run.steps.check_status()
         declarations, steps = job_run.steps.retry(partial(_take_over, job_run))
@@ -65,6 +69,12 @@ def _compensate(**_input: Any) -> None:
                 async_to_sync(_await)(function)
             else:
                 function()
+
+
+def load_undos(services: Services, kind: str) -> None:
+    """Import the undos that the code of a kind imports lazily."""
+    if LAZY_IMPORT and (definition := services.registry.find(kind)):
+        load_steps(definition.function)
 
 
 async def _await(function: Callable[[], Any]) -> None:

@@ -1,0 +1,19 @@
+"""Read the lazy imports of Python 3.15, which stand in a module's namespace until its code first uses them."""
+
+from __future__ import annotations
+
+import sys
+import types
+from typing import Any
+
+LAZY_IMPORT: type | None = getattr(types, "LazyImportType", None)
+
+
+def find_target(value: Any) -> str | None:
+    """Return the dotted name that a value is going to import, if it is a lazy import."""
+    return repr(value).split("'")[1] if type(value) is LAZY_IMPORT else None
+
+
+def is_lazy_submodule(module: types.ModuleType, name: str) -> bool:
+    """Return whether reading a package's attribute would finish a statement such as ``lazy import shop.steps``."""
+    return f"{module.__name__}.{name}" in getattr(sys, "lazy_modules", ())
