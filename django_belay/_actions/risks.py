@@ -17,6 +17,7 @@ from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import FOLLOWED
 from django_belay.records.succession import get_replacing_id, was_successor
 from django_belay.records.tags import TagDigests
+from django_belay.records.unfreezing import is_frozen_by_handler, is_rerun_refused
 from django_belay.storage.base.ancestry import Ancestry
 from django_belay.storage.base.erasure import find_owing, find_spreads
 from django_belay.storage.base.reads import read_outlines
@@ -49,7 +50,13 @@ def find_risks(
     match action:
         case Retry() | Unfreeze():
             replaced = dict(_find_replaced(storage, jobs) if root_id is None else ())
-            return find_undone_work(storage, jobs, root_id=root_id) | replaced
+            risks = find_undone_work(storage, jobs, root_id=root_id)
+            for job in filter(is_frozen_by_handler, jobs if isinstance(action, Unfreeze) else ()):
+                if job.id in risks and risks[job.id].code == "handler_step":
+                    risks[job.id] = risks[job.id]._replace(
+                        way_out="fork" if is_rerun_refused(job.errors) else "retry"
+                    )
+            return risks | replaced
         case Reschedule():
             return {job.id: Risk("waiting") for job in jobs if get_parked_state(storage, job) == "awaiting"}
         case Cancel():

@@ -38,6 +38,7 @@ _REASONS: Final[dict[RiskCode, str]] = {
     "other_tags": retry_reasons.OTHER_TAGS_REASON,
     "waiting": retry_reasons.WAITING_REASON,
 }
+_WAYS_OUT: Final = {"retry": "retry it by its ID", "fork": "fork it"}
 
 
 class Risk(NamedTuple):
@@ -46,15 +47,22 @@ class Risk(NamedTuple):
     Attributes:
         job_id: The job whose work is at stake. It is ``None`` for a job's own handler, wait, result or links.
         step: For ``"handler_step"``, the step that was called while an error was handled.
+        way_out: If that handler is going to freeze the job again, what finishes the job without a change of its code.
     """
 
     code: RiskCode
     job_id: int | None = None
     step: str | None = None
+    way_out: Literal["retry", "fork"] | None = None
 
     @property
     def reason(self) -> str:
-        return _REASONS[self.code].format(job_id=self.job_id, step=self.step)
+        reason = _REASONS[self.code].format(job_id=self.job_id, step=self.step)
+        return (
+            f"{reason}, and unchanged code freezes it again, so {_WAYS_OUT[self.way_out]}"
+            if self.way_out
+            else reason
+        )
 
 
 @dataclass(frozen=True, slots=True)

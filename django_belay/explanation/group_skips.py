@@ -35,6 +35,16 @@ def describe_risk(risk: Risk, style: Style) -> str:
                 "It belongs to job {id}. That job, or one of its child jobs, called step {name} while handling its error. "
                 "Resume this job only if that step undid nothing."
             )
+        case "handler_step" if risk.way_out == "retry":
+            text = _(
+                "It, or one of its child jobs, called step {name} while handling its error. Unless its code has "
+                "changed, it will freeze again. If that step undid nothing, retry the job by its ID instead."
+            )
+        case "handler_step" if risk.way_out == "fork":
+            text = _(
+                "It, or one of its child jobs, called step {name} while handling its error. Unless its code has "
+                "changed, it will freeze again. To run the failed work again, fork the job instead."
+            )
         case "handler_step":
             text = _(
                 "It, or one of its child jobs, called step {name} while handling its error. "

@@ -149,8 +149,8 @@ class StatusSummary:
 
     def _awaiting(self) -> Iterator[str]:
         job, until = self.job, to_utc(self.job.ready_at)
-        if self._is_waiting_fork:
-            yield self._describe_original()
+        if self._awaits_cleanup:
+            yield self._describe_awaited_cleanup()
             return
         if self._is_waiting_cleanup:
             text = (
@@ -210,13 +210,22 @@ class StatusSummary:
         return is_foreign and is_compensating(job)
 
     @property
-    def _is_waiting_fork(self) -> bool:
-        """A cleanup job waits for the same signal, from the one that runs the cancelled job's handlers."""
+    def _awaits_cleanup(self) -> bool:
+        """Whether it is a fork, a parent or a dependent. A cleanup job waits for the same signal, from the one that runs the cancelled job's handlers."""
         return self.job.await_name == STOPPED and not self.job.kind.startswith(CLEANUP)
 
-    def _describe_original(self) -> str:
+    def _describe_awaited_cleanup(self) -> str:
         other = self.facts.awaited_job
-        if other and other.state == "failed":
+        if not self.facts.is_unstarted_fork:
+            text = (
+                _(
+                    "This job cannot continue, because cleanup job {name} has not undone the work of a job that it "
+                    "follows. Retry that cleanup job, or undo the work yourself and dismiss it."
+                )
+                if other and other.state in ("failed", "cancelled")
+                else _("Waiting for cleanup job {name} to undo the work of a job that it follows.")
+            )
+        elif other and other.state == "failed":
             text = _(
                 "This fork cannot start, because cleanup job {name} failed. Retry that job, or undo the work "
                 "yourself and dismiss the failure."
@@ -228,7 +237,11 @@ class StatusSummary:
     def _describe_awaited(self) -> str:
         """List the signals, approvals, messages and child jobs, any of which resumes the job."""
         names = self.facts.awaited or ["?"]
-        reserved = {MESSAGE_SIGNAL: _("a message"), CHILDREN_SIGNAL: _("its child jobs")}
+        reserved = {
+            MESSAGE_SIGNAL: _("a message"),
+            CHILDREN_SIGNAL: _("its child jobs"),
+            STOPPED: _("a cleanup job"),
+        }
         things = []
         for name, label in self._label_waits(names[:MAX_LISTED]).items():
             text = _("approval {name}") if name in self.facts.awaited_requests else _("signal {name}")
@@ -323,8 +336,8 @@ class StatusSummary:
                 yield _("Frozen because its code doesn't match its step history.")
             return
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
-        if self._is_waiting_fork:
-            yield self._describe_original()
+        if self._awaits_cleanup:
+            yield self._describe_awaited_cleanup()
         elif self.job.await_name:
             text = _("Once unfrozen, it will wait for {things}.")
             yield self.style.format(text, things=self._describe_awaited())

@@ -1,7 +1,7 @@
 """How a call takes over a unique key from the job that holds it. Only this SDK does so.
 
 A *successor* is a ``held`` job that waits for a key. It is either a call with ``Unique(replace=True)``, or a plain call
-whose key's holder is being cancelled. Its unique key is ``successor_key(key)``, which also names its line (see
+whose key's holder is being cancelled, or has ended with work that may have to be undone. Its unique key is ``successor_key(key)``, which also names its line (see
 :mod:`.lines`), and its ``meta`` has a ``Succession``. A replacing call is inserted without a unique mode, so that it
 locks nothing. After the commit, the line advances:
 
@@ -177,7 +177,8 @@ def needs_earlier(successors: Sequence[Job], holder: Job | None) -> bool:
     # A new call must search, and so must a retried one, because others may have had the key while it was cancelled.
     others = [job for job in successors if job.unique_mode and not job.errors]
     has_searched = any(Succession.read(job.meta).replaces for job in others)
-    return len(others) < len(successors) and not (has_waited or has_searched)
+    follows_failure = holder is None and not any(Succession.read(job.meta).earlier for job in successors)
+    return (len(others) < len(successors) or follows_failure) and not (has_waited or has_searched)
 
 
 def merge(

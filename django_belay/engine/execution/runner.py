@@ -23,6 +23,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.contexts.async_context import get_async_context
 from django_belay.engine.contexts.sync_context import JobContext, get_context, get_job_run
 from django_belay.engine.durable import job_call
+from django_belay.engine.durable.children.awaited_undos import wait_for_dependencies
 from django_belay.engine.durable.children.child_waits import park_again
 from django_belay.engine.durable.children.failed_children import note_unfreeze
 from django_belay.engine.durable.compensations import compensation_job, waiting_forks
@@ -54,6 +55,7 @@ from django_belay.exceptions import (
     Cancel,
     Interrupt,
     Snooze,
+    StorageError,
 )
 from django_belay.records.cleanup import is_compensating
 from django_belay.records.schedule import inherits_schedule
@@ -122,7 +124,7 @@ class Runner:
         """Return a run for a claimed job, or an ack if no user code needs to run.
 
         A job of an unknown kind is snoozed. A job with a cancel request, or that expired before its first
-        run, is cancelled.
+        run, is cancelled. A workflow's member waits for the undos of its dependencies.
         """
         definition = self._services.registry.find(job.kind)
         if definition is None:
@@ -148,7 +150,17 @@ class Runner:
             run, definition.options.expires, self._services
         ):
             return self._cancel(run, EXPIRED)
+        if job.wf_ignore and (wait := self._wait_for_undos(job)):
+            return build_ack(run, wait, self._services)
         return run
+
+    def _wait_for_undos(self, job: Job) -> Awaiting | Snoozed | None:
+        try:
+            return wait_for_dependencies(self._services, job) if job.wf_deps else None
+        except StorageError:
+            return Snoozed(
+                until=self._services.clock.now() + timedelta(seconds=self._services.options.sweep_interval_s)
+            )
 
     def _cancel(self, run: Run, reason: str) -> Run | Ack:
         if self._services.hooks.wants_outcome(run.job.kind) or run.definition.extension:

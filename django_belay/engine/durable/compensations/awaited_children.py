@@ -18,14 +18,13 @@ from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.compensations.waiting_forks import iter_cleanups
+from django_belay.engine.durable.compensations.waiting_forks import list_cleanups
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Park
 from django_belay.records.child_work import SPARED, describe_obstacles, is_cancelled_with_parent, list_spawns
-from django_belay.records.cleanup import NEEDED, Cancellation
-from django_belay.records.compensations import DECLARED
+from django_belay.records.cleanup import Cancellation
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
 from django_belay.records.missed_undos import describe_missed_undos
@@ -86,13 +85,7 @@ def _find_obstacles(job_run: DurableRun, job: Job, steps: Sequence[Step], now: d
     stopping = read_jobs(storage, unfinished)
     roots = read_jobs(storage, [root.id for root in roots])
     members = {one.id: one for one in (*aborted, *roots, *iter_descendants(storage, roots), *stopping)}
-    started = [pk for pk, one in members.items() if one.started_at and one.state in ("failed", "cancelled")]
-    cleanups = [
-        cleanup
-        for pk, outline in read_outlines(storage, started)
-        if any(step.name in (NEEDED, DECLARED) for step in outline)
-        for cleanup in iter_cleanups(job_run, members[pk])
-    ]
+    cleanups = list_cleanups(job_run.services, members.values())
     # A cleanup job that needs this job's serial key could only start after it.
     key = get_serial_key(job.meta)
     cleanups = [one for one in cleanups if key is None or key != get_serial_key(one.meta)]

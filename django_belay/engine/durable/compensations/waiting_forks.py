@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -13,19 +13,23 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.compensations.scheduling import enqueue_cleanups
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.run import Halt
+from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, JobNotFound
 from django_belay.records.cleanup import (
     CLEANUP_STARTS,
+    NEEDED,
     Cancellation,
     find_current_keys,
     is_settled,
     is_unfinished_cleanup,
 )
+from django_belay.records.compensations import DECLARED
 from django_belay.records.final_work import advise_fork
 from django_belay.records.lines import get_serial_key
 from django_belay.records.replacement import BLOCKED, CANCEL, WAITED, Original, list_originals
 from django_belay.records.reserved import CHILD, STOPPED
 from django_belay.records.shared_compensations import list_heirs
+from django_belay.storage.base.reads import read_jobs, read_outlines
 
 #: How often a fork looks again at a job that may end without a signal, and at one that needs a person.
 _POLL = timedelta(seconds=5)
@@ -76,7 +80,7 @@ def _iter_obstacles(job_run: DurableRun, original: Original) -> Iterator[Job]:
     if job is None:
         return
     if not original.is_replaced:
-        yield from iter_cleanups(job_run, job)
+        yield from iter_cleanups(job_run.services, job)
         yield from _iter_shared_cleanups(job_run, job)
         return
     if job.state == "succeeded":
@@ -84,7 +88,7 @@ def _iter_obstacles(job_run: DurableRun, original: Original) -> Iterator[Job]:
     for member in _stop_tree(job_run, job):
         if not is_terminal(member.state):
             yield member
-        yield from iter_cleanups(job_run, member)
+        yield from iter_cleanups(job_run.services, member)
     yield from _iter_shared_cleanups(job_run, job)
     if original.may_have_undone(job_run.services.storage.get_steps(job.id), job_run.steps.history.steps):
         advice = "Fork this job from the first step that was undone."
@@ -112,11 +116,22 @@ def _stop_tree(job_run: DurableRun, job: Job) -> list[Job]:
     return tree
 
 
-def iter_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:
+def list_cleanups(services: Services, jobs: Iterable[Job]) -> list[Job]:
+    """Like ``iter_cleanups()``, for those of many jobs that have failed or been cancelled."""
+    aborted = {job.id: job for job in jobs if job.started_at and job.state in ("failed", "cancelled")}
+    return [
+        cleanup
+        for pk, outline in read_outlines(services.storage, aborted)
+        if any(step.name in (NEEDED, DECLARED) for step in outline)
+        for cleanup in iter_cleanups(services, aborted[pk])
+    ]
+
+
+def iter_cleanups(services: Services, job: Job) -> Iterator[Job]:
     """Yield a job's cleanup jobs that have neither finished their work nor been given up."""
     if job.state == "succeeded" or job.started_at is None:
         return
-    services, storage = job_run.services, job_run.services.storage
+    storage = services.storage
     steps, attempts = storage.get_steps(job.id), services.options.max_attempts
     # If another SDK has retried the job, the cleanup jobs that have started are those of an earlier abort.
     has_started = any(step.name in CLEANUP_STARTS for step in steps)
@@ -125,7 +140,7 @@ def iter_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:
         ids = enqueue_cleanups(storage, [(job, steps)], min_attempts=attempts, now=services.clock.now())
         latest = Cancellation.latest(job.id, job.errors)
         keys = [key for key in keys if key not in (latest.key, latest.abort_key)]
-    for cleanup in (*map(storage.find_by_unique_key, keys), *(_find_job(job_run, pk) for pk in ids)):
+    for cleanup in (*map(storage.find_by_unique_key, keys), *read_jobs(storage, ids)):
         if cleanup is None or is_settled(cleanup):
             continue
         if not (storage.find_signal([job_scope(cleanup.id)], STOPPED)):
@@ -138,7 +153,7 @@ def _iter_shared_cleanups(job_run: DurableRun, job: Job) -> Iterator[Job]:
     for job_id in list_heirs(steps, job_run.steps.history.steps.values()):
         heir = None if job_id == job.id else _find_job(job_run, job_id)
         if heir:
-            yield from iter_cleanups(job_run, heir)
+            yield from iter_cleanups(job_run.services, heir)
 
 
 def _find_job(job_run: DurableRun, job_id: int) -> Job | None:

@@ -1,0 +1,62 @@
+"""Hold a parent or a workflow's member back until the work of the jobs that it follows has been undone.
+
+A parent catches the failure of ``book("4A")`` and books the seat with another card. If it went on at once, the first
+child's undo would release the seat that the second has paid for. The next holder of a unique key waits in the storage
+instead (see ``records.succession``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import timedelta
+
+from django_belay.contract.actions import Retry
+from django_belay.contract.job import Job
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import Awaiting
+from django_belay.engine.durable.children.deadlocks import list_blocked
+from django_belay.engine.durable.compensations.waiting_forks import list_cleanups
+from django_belay.engine.services import Services
+from django_belay.records.lines import may_have_turn
+from django_belay.records.reserved import STOPPED
+from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.base.continuations import get_latest
+from django_belay.storage.base.reads import iter_jobs, read_jobs
+
+#: How often to look for a cleanup job that has been dismissed, and for one that needs the waiter's serial key.
+_POLL, _SERIAL_POLL = timedelta(seconds=60), timedelta(seconds=5)
+
+
+def wait_for_children(services: Services, parent: Job, failed_ids: Iterable[int]) -> Awaiting | None:
+    """Return the wait for a cleanup job of these failed or cancelled children, if one is unsettled. This blocks."""
+    rows = read_jobs(services.storage, failed_ids)
+    last_links = (get_latest(services.storage, row.id) if row.state == "succeeded" else row for row in rows)
+    return _find_wait(services, parent, last_links)
+
+
+def wait_for_dependencies(services: Services, member: Job) -> Awaiting | None:
+    """Like ``wait_for_children()``, for a member that runs even if its dependencies have not succeeded."""
+    found = iter_jobs(services.storage, JobFilter(workflow_id=member.workflow_id, states=Retry.states))
+    aborted, followed = {job.wf_name: job for job in found}, [member]
+    for job in followed:  # A dependency may have been cancelled because its own one failed.
+        followed += [aborted.pop(name) for name in job.wf_deps if name in aborted]
+    return _find_wait(services, member, followed[1:])
+
+
+def _find_wait(services: Services, waiter: Job, jobs: Iterable[Job]) -> Awaiting | None:
+    cleanups, poll = list_cleanups(services, jobs), _POLL
+    if may_have_turn(waiter):
+        cleanups = [one for one in cleanups if not _may_need_turn(services.storage, waiter, one)]
+        poll = _SERIAL_POLL if any(one.state not in Retry.states for one in cleanups) else _POLL
+    if not cleanups:
+        return None
+    scope = job_scope(
+        min(cleanups, key=lambda one: one.state not in Retry.states).id
+    )  # A failed one is shown.
+    return Awaiting(scope=scope, name=STOPPED, read_scopes=(scope,), deadline=services.clock.now() + poll)
+
+
+def _may_need_turn(storage: Storage, waiter: Job, cleanup: Job) -> bool:
+    """Return whether a cleanup job waits for the waiter's serial turn, or for other cleanups, which can't be followed."""
+    waits_elsewhere = cleanup.state == "awaiting" and cleanup.await_scope != job_scope(cleanup.id)
+    return waits_elsewhere or bool(list_blocked(storage, waiter.id, [cleanup]))
