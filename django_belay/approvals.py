@@ -16,6 +16,7 @@ from django_belay._api.async_wrappers import make_async
 from django_belay._api.boundary import running
 from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
+from django_belay.contract.encryption import is_encrypted, is_encrypted_data, remember_keys
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
@@ -32,6 +33,8 @@ from django_belay.exceptions import (
 )
 from django_belay.parsing.durations import Duration
 from django_belay.records.approval_record import WAKE_UP, describe_answer, open_requests
+from django_belay.records.encrypted_data import decrypt_step, encrypt_step, reveal_step
+from django_belay.records.encrypted_errors import PLACEHOLDER
 from django_belay.records.erasure import ERASED
 from django_belay.records.reserved import ANSWER, REQUEST
 from django_belay.records.step_history import Header, read_value, unwrap
@@ -212,7 +215,8 @@ class _Request:
         """Set ``answer`` after a wait, unless the signal that ended it is not a valid answer."""
         steps = self.job_run.steps
         with self.job_run.run.engine():
-            answer = (found := running.find_answer(self.job_run, self._call)) and read_value(found)
+            found = running.find_answer(self.job_run, self._call)
+            answer = found and read_value(steps.decrypt([found])[0])
         if answer is None and payload is running.TIMED_OUT:
             answer = {**_new_answer(False, "", "", {}), "timed_out": True}
         # An earlier run has rejected the signal if it started another wait.
@@ -300,9 +304,11 @@ def list_pending_of(jobs: Sequence[Job]) -> list[PendingApproval]:
 
 
 def _list_pending(job: Job, steps: Sequence[Step]) -> list[PendingApproval]:
-    found = []
+    found, keys = [], remember_keys(conf.get().encryption_keys)
     for call, record in () if is_terminal(job.state) else open_requests(steps).items():
-        value = read_value(record)
+        value = unwrap(envelope.decode(reveal_step(record.name, record.value, keys)))
+        if is_encrypted_data(value["prompt"]):  # One missing key must not hide the other jobs' requests.
+            value |= {"prompt": PLACEHOLDER, "initial": {}}
         deadline = parse_utc_timestamp(value["until"])
         if deadline is None or deadline > conf.clock().now():
             found.append(
@@ -395,7 +401,11 @@ def _answer(
     form = None if data is None else matches[0].form
     cleaned = form_data.clean(form, matches[0].initial, data or {}) if form else {}
     control.check_payload(answer := _new_answer(approved, by, comment, cleaned))
-    value = envelope.encode({**envelope.decode(requests[call].value), "value": answer})
+    keys = conf.get().encryption_keys
+    request = envelope.decode(decrypt_step(REQUEST + call, requests[call].value, keys))
+    value = envelope.encode({**request, "value": answer})
+    if is_encrypted(job.input):
+        value = encrypt_step(ANSWER + call, value, keys)
     # A job that an earlier release parked awaits only one of its concurrent requests. A running job gets them all.
     names = dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests)
     write, storage = Answer(job_id, call, value), storage_for_client().storage

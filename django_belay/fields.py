@@ -23,11 +23,13 @@ from django.db.models.fields.json import (
 )
 from django.db.models.functions.datetime import TruncBase
 
+from django_belay import conf
 from django_belay._api.timezones import to_project_time, to_utc
 from django_belay._compat.django import compile_json_path
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import flatten_text_array
 from django_belay.contract.json_value import JsonError, json_text, loads
+from django_belay.records.encrypted_data import reveal_value
 
 # The range of datetime, with a margin for time zone conversion.
 EARLIEST = datetime(1, 1, 3, tzinfo=UTC)
@@ -75,16 +77,20 @@ class InstantField(_DateTimeField):
 
 
 class StoredJSONField(models.JSONField):
-    """A ``jsonb`` field that returns an ``Opaque`` for values that Python cannot parse."""
+    """A ``jsonb`` field that returns an ``Opaque`` for values that Python cannot parse.
+
+    A field named ``payload`` is decrypted, if the process has its key.
+    """
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
         if value is None or not isinstance(value, str):
             return value
         data = value.encode("utf-8", "surrogatepass")
         try:
-            return loads(data)
+            parsed = loads(data)
         except (ValueError, RecursionError) as error:
             return Opaque(data, reason=str(error))
+        return reveal_value(parsed, conf.get().encryption_keys) if self.name == "payload" else parsed
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
         """Use the index's canonical JSON format on SQLite, which compares JSON values as text."""

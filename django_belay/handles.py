@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
+from django_belay import conf
 from django_belay._api import control, reach, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.boundary import running
@@ -17,6 +18,7 @@ from django_belay._api.due_times import KEEP, resolve_timestamp, to_new_deadline
 from django_belay._api.messages import Receipt, send_message
 from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
+from django_belay.contract.encryption import remember_keys
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
 from django_belay.contract.names import is_reserved
@@ -28,6 +30,7 @@ from django_belay.engine.replay_report import Replay
 from django_belay.exceptions import StillDeferred
 from django_belay.inputs.containers import copy_value
 from django_belay.parsing.durations import Duration
+from django_belay.records.encrypted_data import reveal_step
 from django_belay.records.reserved import HIDDEN_STEPS
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled, Inserted
@@ -294,8 +297,9 @@ class JobHandle(Generic[R_co]):
 
     def steps(self) -> list[StepRecord]:
         """Return the job's recorded steps in order, with decoded values and without nesting markers."""
+        keys = remember_keys(conf.get().encryption_keys)
         return [
-            StepRecord.of(step)
+            StepRecord.of(replace(step, value=reveal_step(step.name, step.value, keys)))
             for step in control.get_steps(control.resolve_id(self.id))
             if not step.name.startswith(HIDDEN_STEPS)
         ]

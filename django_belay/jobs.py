@@ -294,7 +294,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``chunk``: A ``Chunk``, to process several jobs in one call.
     - ``isolation``: ``"thread"`` (the default), or ``"process"`` or an ``Isolation`` to run each attempt in
       a separate process.
-    - ``encrypted``: Whether to encrypt the stored input, errors and log with ``ENCRYPTION_KEYS``.
+    - ``encrypted``: Whether to encrypt the job's stored data with ``ENCRYPTION_KEYS``. A child job inherits it.
     - ``on_failure``: A job function or kind to enqueue when the job fails permanently. It receives
       ``job_id``, ``kind`` and ``error`` if it has parameters with those names.
     - ``freeze_on_error``: Whether an unexpected error freezes a job that has work to undo. With ``False``, the job

@@ -41,6 +41,7 @@ from django_belay.handles import JobHandle
 from django_belay.queries.last_error import HadWork, IsCleanup, IsUnresolved, LastError, LastErrorTime
 from django_belay.queries.retrying import MayRetry, is_retrying_step
 from django_belay.records.cleanup import can_dismiss
+from django_belay.records.encrypted_data import reveal_result, reveal_step
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
 
@@ -338,7 +339,7 @@ class Job(ReadOnlyModel):
     @property
     def decoded_result(self) -> JSON:
         """The decoded result, or an ``Opaque`` if it cannot be represented as JSON."""
-        return envelope.decode_or_opaque(self.result)
+        return reveal_result(self.result, conf.get().encryption_keys)
 
     @property
     def is_finished(self) -> bool:
@@ -472,7 +473,8 @@ class Step(ReadOnlyModel):
     @property
     def decoded_value(self) -> JSON:
         """The decoded value, or an ``Opaque`` if it cannot be represented as JSON."""
-        return plain_value(self.name, envelope.decode_or_opaque(self.value))
+        value = reveal_step(self.name, self.value, conf.get().encryption_keys)
+        return plain_value(self.name, envelope.decode_or_opaque(value))
 
     @property
     def usd(self) -> Decimal:

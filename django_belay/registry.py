@@ -152,7 +152,7 @@ class JobOptions:
     deadline: datetime | timedelta | None = None
     chunk: Chunk | None = None
     isolation: Literal["thread", "process"] | Isolation = "thread"
-    encrypted: bool = False
+    encrypted: bool | None = None  # Unless it is set, a child job inherits it.
     on_failure: str | None = None
     freeze_on_error: bool = True
     retention: Periods = field(default_factory=dict)

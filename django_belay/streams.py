@@ -16,9 +16,11 @@ from math import inf
 
 from asgiref.sync import sync_to_async
 
+from django_belay import conf
 from django_belay._api import control, reach
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import arun_due_jobs, check_seconds, this_thread
+from django_belay.contract.encryption import is_encrypted_data, remember_keys
 from django_belay.contract.job import Event, Job, Signal
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import State, is_terminal
@@ -27,6 +29,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, ResultTimeout
 from django_belay.handles import JobHandle
 from django_belay.parsing.durations import Duration
+from django_belay.records.encrypted_data import decrypt_value
 from django_belay.records.messages import has_continued, read_inherited_value, read_link
 from django_belay.records.reserved import STATE_SIGNAL
 from django_belay.storage.base import Storage
@@ -181,7 +184,7 @@ class _Reader:
     @releasing_connections()
     def read(self, row: Job | None = None) -> Page:
         """Return the next page. The first call can take the job's current row, to avoid reading it again."""
-        storage = storage_for_client().storage
+        storage, self._keys = storage_for_client().storage, remember_keys(conf.get().encryption_keys)
         if self._job is None:
             get_row = storage.get_job if self._is_allowed else control.get_row
             self._job = row = row or get_row(self.job_id)
@@ -194,7 +197,7 @@ class _Reader:
             if state != self._job.state:
                 self._job = pinned.get_job(self._job.id)
             events = pinned.list_events(self._job.id, after=max(self._after - self._offset, 0), limit=PAGE)
-            if events := [replace(event, seq=event.seq + self._offset) for event in events]:
+            if events := [self._decrypt(replace(event, seq=event.seq + self._offset)) for event in events]:
                 self._after = events[-1].seq
             if not (is_terminal(state) and has_continued(self._job)):
                 is_last = is_terminal(state) and len(events) < PAGE
@@ -227,7 +230,15 @@ class _Reader:
         inherited, self._inherited = self._inherited, None
         if published := storage.find_signal([job_scope(job.id)], STATE_SIGNAL, newer_than=self._published_at):
             self._published_at = published.inserted_at
-        return published or inherited
+        signal = published or inherited
+        return signal and self._decrypt(signal)
+
+    def _decrypt[T: (Event, Signal)](self, row: T) -> T:
+        return (
+            replace(row, payload=decrypt_value(row.payload, self._keys))
+            if is_encrypted_data(row.payload)
+            else row
+        )
 
 
 class _PollInterval:

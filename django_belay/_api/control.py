@@ -16,8 +16,10 @@ from django_belay import conf
 from django_belay._api import parking, reach
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.outcome_signals import has_outcome_receivers, send_cancellations
+from django_belay._api.recipients import protect_signal
 from django_belay.contract import validation
 from django_belay.contract.actions import Action, Cancel, Erase, Reschedule, Retry, Unfreeze
+from django_belay.contract.encryption import remember_keys
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.validation import check_number
@@ -25,6 +27,7 @@ from django_belay.db import storage_for_client, testcase_commits
 from django_belay.deferred import Deferred, DeferredOperation, JoiningDeferred, note_cancellation
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
 from django_belay.parsing import ParseError, parse_id
+from django_belay.records.encrypted_data import decrypt_value, reveal_value
 from django_belay.records.messages import read_inherited_value
 from django_belay.records.reserved import (
     HIDDEN_SIGNALS,
@@ -65,7 +68,7 @@ def get_published(job_id: int | str) -> JSON:
     if (job := continuations.find_job(storage, check_id(job_id))) is None or not reach.allows(job):
         return None
     signal = storage.find_signal([job_scope(job.id)], STATE_SIGNAL) or read_inherited_value(job)
-    return None if signal is None else signal.payload
+    return None if signal is None else decrypt_value(signal.payload, conf.get().encryption_keys)
 
 
 def get_steps(job_id: int | str) -> list[Step]:
@@ -81,7 +84,9 @@ def get_events(job_id: int | str, *, after: int = 0, limit: int = 1000) -> list[
     check_number("limit", limit, minimum=0, maximum=2**31 - 1)
     if reach.hides(job_id):
         return []
-    return storage_for_client().storage.list_events(job_id, after=after, limit=limit)
+    events = storage_for_client().storage.list_events(job_id, after=after, limit=limit)
+    keys = remember_keys(conf.get().encryption_keys)
+    return [replace(event, payload=decrypt_value(event.payload, keys)) for event in events]
 
 
 def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
@@ -181,7 +186,9 @@ def signals(target: int | str) -> list[Signal]:
     if own != scope:  # As in a wait, the later of the tenant's signal and the public one counts.
         both = sorted(stored + storage.list_signals(own), key=attrgetter("name", "inserted_at"))
         stored = list({one.name: replace(one, scope=scope) for one in both}.values())
-    return [signal for signal in stored if signal.name not in HIDDEN_SIGNALS]
+    keys = remember_keys(conf.get().encryption_keys)
+    visible = (signal for signal in stored if signal.name not in HIDDEN_SIGNALS)
+    return [replace(signal, payload=reveal_value(signal.payload, keys)) for signal in visible]
 
 
 def _resolve_scope(target: int | str) -> str:
@@ -217,6 +224,8 @@ def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferre
     client, scope = storage_for_client(), reach.require_scope(_resolve_scope(write.target))
     if isinstance(write.target, str):
         write = replace(write, target=scope)
+    if isinstance(write.target, int):
+        write = replace(write, payload=protect_signal(write.target, write.name, write.payload))
     if join or not can_join():
         woken = submit(write, list, join=join)
         # A stored signal has woken no job yet.

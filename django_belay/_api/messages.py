@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeAlias, cast
 
@@ -13,6 +14,8 @@ from django_belay._api import control, reach, results
 from django_belay._api.addresses import KEY_READER, choose_address, qualify_address
 from django_belay._api.boundary import find_running_job, writes
 from django_belay._api.enqueue import add_callers_tags, send_job_enqueued
+from django_belay._api.recipients import protect_message
+from django_belay.contract.encryption import find_key, is_encrypted, keyed_digest
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
 from django_belay.contract.lazy import resolve_lazy
@@ -22,8 +25,10 @@ from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.engine.enqueueing.former_keys import keep_former_keys, list_versions
 from django_belay.engine.enqueueing.refusals import check_new_keys
+from django_belay.engine.run import active_run
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration
+from django_belay.records.encrypted_data import decrypt_value
 from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
@@ -137,7 +142,11 @@ def _is_received(sent: writes.Sent) -> bool:
 
 def _find_reply(sent: writes.Sent) -> Signal | None:
     receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
-    return receipt if receipt is not None and "reply" in receipt.payload else None
+    if receipt is None or "reply" not in receipt.payload:
+        return None
+    return replace(
+        receipt, payload={"reply": decrypt_value(receipt.payload["reply"], conf.get().encryption_keys)}
+    )
 
 
 def _find_recipient(inbox: Inbox) -> Job | None:
@@ -185,7 +194,10 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     addresses = list(map(str, list_versions(target))) if isinstance(target, str) else [target]
 
     def get_key(call: str) -> str:
-        return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key
+        if key is not None:
+            return key
+        derived = f"{job.id}:{job.inserted_at.timestamp()}:{call}"
+        return _hide_key(job, to, derived) if is_encrypted(job.input) else derived
 
     return sender.send_once(
         "send",
@@ -194,6 +206,17 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
         lambda call: _send(to, payload, get_key(call)),
         lambda call: _skip(_build(to, payload, get_key(call))),
     )
+
+
+def _hide_key(sender: Job, to: Recipient, key: str) -> str:
+    """Return a message's key in a form that confirms no guess of its payload, unless 2.0 has sent it as it is."""
+    run, storage = active_run(), storage_for_client().storage
+    if not (run and run.is_first):
+        with suppress(NoRecipient):
+            inbox, _ = _build(to, None, key).find_inbox(storage, was_sent=True)
+            if storage.find_signal([RECEIPT_SCOPE], inbox.prefix + digest(key)):
+                return key
+    return keyed_digest(key.encode(), [find_key(sender.input, conf.get().encryption_keys)])
 
 
 def _build(to: Recipient, payload: JSON, key: str | None) -> writes.Send:
@@ -222,6 +245,7 @@ def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     client, write = storage_for_client(), _build(to, payload, key)
     if _is_out_of_reach(write.target):
         raise NoRecipient(f"No job has the ID or unique key {write.target!r:.120}.")
+    write = replace(write, payload=protect_message(write.target, payload, write.start))
 
     def follow_up(sent: writes.Sent) -> writes.Sent:
         if write.start and sent.inserted:

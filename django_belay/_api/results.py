@@ -15,7 +15,7 @@ from django_belay import conf
 from django_belay._api.boundary import running
 from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
-from django_belay.contract import envelope
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
@@ -26,6 +26,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
 from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_seconds
+from django_belay.records.encrypted_data import read_result
 from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
@@ -76,7 +77,10 @@ def await_result(job_id: int | str, *, timeout: Duration | None = None) -> JSON:
 
 async def aawait_result(job_id: int | str, *, timeout: Duration | None = None) -> JSON:
     """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
-    return _result_or_raise(await apoll_until_finished(job_id, timeout))
+    job = await apoll_until_finished(job_id, timeout)
+    if is_encrypted(job.input):  # A key service must not block the event loop.
+        return await sync_to_async(_result_or_raise)(job)
+    return _result_or_raise(job)
 
 
 def decode_typed_result(job: Job) -> Any:
@@ -205,7 +209,7 @@ def reject_wait_for_test_job(job_id: int) -> None:
 
 def _result_or_raise(job: Job) -> JSON:
     if job.state == "succeeded":
-        return envelope.decode(job.result)
+        return read_result(job.result, conf.get().encryption_keys)
     raise read_job_error(
         job.id,
         job.kind,

@@ -15,7 +15,7 @@ from django.utils.translation import gettext as _
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
 from django_belay._api.privacy import mask_input
-from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.encryption import is_encrypted, is_encrypted_data
 from django_belay.contract.envelope import Opaque
 from django_belay.records.erasure import ERASED
 
@@ -96,7 +96,7 @@ def format_name(name: str) -> SafeString:
 
 
 def _placeholder(value: Any) -> str:
-    if is_encrypted(value):
+    if is_encrypted(value) or is_encrypted_data(value):
         return _("Encrypted. This value cannot be viewed in the admin.")
     if value == ERASED:
         return _("Erased.")

@@ -436,7 +436,7 @@ def _check_partitions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
                 hint="Correct the name, or silence this check if using(queue=…) or another SDK adds such jobs.",
                 id="belay.W034",
             )
-        elif len({job.options.encrypted for job in matching}) > 1 and _has_key_limit(
+        elif len({bool(job.options.encrypted) for job in matching}) > 1 and _has_key_limit(
             config.queues[queue].limits
         ):
             yield checks.Error(

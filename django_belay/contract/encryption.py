@@ -2,7 +2,8 @@
 
 An encrypted input is stored as ``{"$enc": base64(12-byte IV + 16-byte tag + ciphertext)}``, with
 ``belay.input.v1`` as the associated data. For a partitioned queue, the object also has the digest of one argument,
-which readers ignore. Errors must never include a key or plaintext.
+which readers ignore. The job's other data, which only this SDK encrypts, has the marker ``$encrypted`` and its own
+associated data. Errors must never include a key or plaintext.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ import base64
 import binascii
 import hmac
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from django_belay.contract.json_value import loads
@@ -25,12 +28,14 @@ if TYPE_CHECKING:
 Key = bytes | Callable[[], bytes]
 
 ENCRYPTED_MARKER: Final = "$enc"
+DATA_MARKER: Final = "$encrypted"
 UNKNOWN_KEY: Final = (
     "cannot be decrypted with any key in ENCRYPTION_KEYS. Either the data was altered, or the key "
     "that encrypted it must be added to the setting."
 )
 DIGEST_PREFIX: Final = "$hmac:"
 _AAD: Final = b"belay.input.v1"
+_DATA_AAD: Final = b"django_belay.data.v1"
 _KEY_BYTES: Final = 32
 _IV_BYTES: Final = 12
 _TAG_BYTES: Final = 16
@@ -52,11 +57,7 @@ def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
         ConfigurationError: There is no key, the key is not 32 bytes, or ``cryptography`` is not installed.
         KeyUnavailable: The key's callable raised an exception.
     """
-    _require_keys(keys)
-    iv = os.urandom(_IV_BYTES)
-    sealed = _cipher(keys, 0).encrypt(iv, data, _AAD)
-    ciphertext, tag = sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:]
-    return {ENCRYPTED_MARKER: base64.b64encode(iv + tag + ciphertext).decode()}
+    return {ENCRYPTED_MARKER: _seal(data, keys, _AAD)}
 
 
 def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
@@ -66,15 +67,31 @@ def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
         InvalidInput: The input is malformed, was altered, or was encrypted with an unknown key.
         ConfigurationError, KeyUnavailable: See ``encrypt()``.
     """
-    _require_keys(keys)
-    iv, tag, ciphertext = _split_ciphertext(value)
-    for index in range(len(keys)):
-        cipher = _cipher(keys, index)
-        from cryptography.exceptions import InvalidTag  # _cipher() has checked that the package is installed.
+    if not is_encrypted(value):
+        raise InvalidInput(
+            f"is not encrypted; expected an object with a single {ENCRYPTED_MARKER} string", path="input"
+        )
+    return _open(value[ENCRYPTED_MARKER], keys, _AAD, "input")[0]
 
-        with suppress(InvalidTag):
-            return cipher.decrypt(iv, ciphertext + tag, _AAD)
-    raise InvalidInput(UNKNOWN_KEY, path="input")
+
+def find_key(input: Mapping[str, Any], keys: Sequence[Key]) -> Key:
+    """Return the key of an encrypted input. Unlike the first key, it is the same for as long as the job can run."""
+    return _open(input[ENCRYPTED_MARKER], keys, _AAD, "input")[1]
+
+
+def is_encrypted_data(value: Any) -> bool:
+    """Return whether a value has the form that ``encrypt_data()`` returns. Other keys are ignored."""
+    text = value.get(DATA_MARKER) if type(value) is dict else None
+    return type(text) is str and re.fullmatch("[A-Za-z0-9+/]{38,}={0,2}", text) is not None
+
+
+def encrypt_data(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
+    """Like ``encrypt()``, for a job's other data. Its readers display it, so they can't be given an input."""
+    return {DATA_MARKER: _seal(data, keys, _DATA_AAD)}
+
+
+def decrypt_data(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
+    return _open(value[DATA_MARKER], keys, _DATA_AAD, "stored data")[0]
 
 
 def decrypt_if_needed(input: Any, keys: Sequence[Key]) -> Any:
@@ -89,19 +106,41 @@ def keyed_digest(data: bytes, keys: Sequence[Key]) -> str:
     return hmac.digest(subkey, data, "sha256").hex()
 
 
-def _split_ciphertext(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:
-    if not is_encrypted(value):
-        raise InvalidInput(
-            f"is not encrypted; expected an object with a single {ENCRYPTED_MARKER} string", path="input"
-        )
+def remember_keys(keys: Sequence[Key]) -> list[Key]:
+    """Return keys whose callables are called at most once, for an operation that reads many values."""
+    return [cache(key) if callable(key) else key for key in keys]
+
+
+def _seal(data: bytes, keys: Sequence[Key], aad: bytes) -> str:
+    _require_keys(keys)
+    iv = os.urandom(_IV_BYTES)
+    sealed = _cipher(keys, 0).encrypt(iv, data, aad)
+    ciphertext, tag = sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:]
+    return base64.b64encode(iv + tag + ciphertext).decode()
+
+
+def _open(text: str, keys: Sequence[Key], aad: bytes, path: str) -> tuple[bytes, Key]:
+    """Return the plaintext and the key that decrypts it."""
+    _require_keys(keys)
+    iv, tag, ciphertext = _split_ciphertext(text, path)
+    for index, key in enumerate(keys):
+        cipher = _cipher(keys, index)
+        from cryptography.exceptions import InvalidTag  # _cipher() has checked that the package is installed.
+
+        with suppress(InvalidTag):
+            return cipher.decrypt(iv, ciphertext + tag, aad), key
+    raise InvalidInput(UNKNOWN_KEY, path=path)
+
+
+def _split_ciphertext(text: str, path: str) -> tuple[bytes, bytes, bytes]:
     try:
-        raw = base64.b64decode(value[ENCRYPTED_MARKER], validate=True)
+        raw = base64.b64decode(text, validate=True)
     except binascii.Error, ValueError:
-        raise InvalidInput("is not valid base64", path=f"input.{ENCRYPTED_MARKER}") from None
+        raise InvalidInput("is not valid base64", path=f"{path}.{ENCRYPTED_MARKER}") from None
     header_size = _IV_BYTES + _TAG_BYTES
     if len(raw) < header_size:
         raise InvalidInput(
-            f"expected at least {header_size} bytes, got {len(raw)}", path=f"input.{ENCRYPTED_MARKER}"
+            f"expected at least {header_size} bytes, got {len(raw)}", path=f"{path}.{ENCRYPTED_MARKER}"
         )
     return raw[:_IV_BYTES], raw[_IV_BYTES:header_size], raw[header_size:]
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import orjson
 
+from django_belay.contract.encryption import DATA_MARKER, is_encrypted_data
 from django_belay.contract.job import JSON
 from django_belay.contract.json_size import to_bounded_jsonb
 from django_belay.contract.json_value import dump_jsonb
@@ -83,4 +84,9 @@ def check_payload(payload: JSON, limits: Any, what: str = "payload") -> JSON:
     )
     if len(data) > limit:
         raise PayloadTooLarge(what, size=len(data), limit=limit, setting=setting)
-    return orjson.loads(data)
+    copy = orjson.loads(data)
+    if is_encrypted_data(copy):
+        raise recurring(
+            InvalidInput(f"the key {DATA_MARKER!r} is reserved for encrypted data.", path="payload")
+        )
+    return copy

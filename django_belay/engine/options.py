@@ -18,6 +18,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode
 from django_belay.contract.queue_opts import QueueOpts
+from django_belay.engine.run import KeyFunction
 from django_belay.parsing.durations import Duration, as_delays
 from django_belay.parsing.settings import Section, setting
 from django_belay.records.retention import RetentionPolicy
@@ -160,7 +161,7 @@ def _read_encryption_keys(root: Section, key: str, default: tuple[Key, ...]) -> 
                 "Generate keys with secrets.token_bytes(32). Keep them out of source code.", code="E012",
             )  # fmt: skip
             return default
-    return tuple(value)
+    return tuple(KeyFunction(secret) if callable(secret) else secret for secret in value)
 
 
 def _read_paths(root: Section, key: str, default: tuple[str, ...]) -> tuple[str, ...]:

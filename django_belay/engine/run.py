@@ -7,11 +7,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol
 
-from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.encryption import Key, is_encrypted
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
@@ -108,6 +109,28 @@ def active_run() -> Run | None:
     return run if run is not None and run.is_active else None
 
 
+@dataclass(frozen=True, slots=True)
+class KeyFunction:
+    """A callable in ``ENCRYPTION_KEYS``. A run calls it once, so a step's record can't fail after the step's effect."""
+
+    function: Callable[[], bytes]
+    run: Run | None = field(default=None, repr=False)
+
+    def __call__(self) -> bytes:
+        run = self.run or current_run.get()
+        if run is None:
+            return self.function()
+        loaded = run.loaded_keys = run.loaded_keys or {}
+        if id(self.function) not in loaded:
+            loaded[id(self.function)] = self.function()
+        return loaded[id(self.function)]
+
+
+def bind_keys(run: Run, keys: Sequence[Key]) -> list[Key]:
+    """Return keys that belong to a run in any thread, even one without its context variables."""
+    return [replace(key, run=run) if isinstance(key, KeyFunction) else key for key in keys]
+
+
 def expect_result() -> None:
     """Note that the calling job may wait for another's result, so that the other is not held back behind it."""
     run = active_run()
@@ -138,6 +161,7 @@ class Run(Interruptible):
         in_place_s: The total time for which the run has waited in place.
         log: What receives the run's messages, for as long as they are kept.
         log_buffer: Where ``log`` keeps them, from the first message on.
+        loaded_keys: What each ``KeyFunction`` has returned.
         keeps_process: Whether an isolated job's process may run another job afterwards.
         expects_result: Whether the job may be waiting for another job's result. See ``expect_result()``.
         observer: What enforces the timeout, in a worker process or an isolated job's process.
@@ -160,6 +184,7 @@ class Run(Interruptible):
         "job",
         "keeps_process",
         "lease",
+        "loaded_keys",
         "log",
         "log_buffer",
         "observer",
@@ -198,6 +223,7 @@ class Run(Interruptible):
         self.in_place_s = 0.0
         self.log: RunLog | None = None
         self.log_buffer: Any = None
+        self.loaded_keys: dict[int, bytes] | None = None
         self.keeps_process = self.expects_result = self._was_waiting = False
         self.observer: RunObserver | None = None
         # The duration of completed waits, and the start of the current one.
@@ -368,4 +394,4 @@ class AsyncRun(Run):
 
 def has_secrets(job: Job, definition: JobDefinition | None) -> bool:
     """Return whether a job's errors and log must be encrypted, because they may quote an encrypted input."""
-    return is_encrypted(job.input) or (definition is not None and definition.options.encrypted)
+    return is_encrypted(job.input) or (definition is not None and bool(definition.options.encrypted))

@@ -7,12 +7,14 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
+from django_belay import conf
 from django_belay._api.formatting import format_number
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.records import cleanup
 from django_belay.records.compensations import find_undone_step, is_work
+from django_belay.records.encrypted_data import reveal_value
 from django_belay.records.reserved import (
     AWAIT,
     CHILDREN_WAIT,
@@ -138,9 +140,9 @@ def _describe(step: Step) -> str:
 
 
 def _has_sends(effects: Step) -> bool:
-    match read_value(effects):
+    match reveal_value(read_value(effects), conf.get().encryption_keys):
         case {"sends": [str(), sends]}:
             return bool(sends)
-        case dict():  # Earlier releases don't tell them from events.
+        case dict():  # Earlier releases don't tell them from events, and nor can a process that lacks the key.
             return True
     return False

@@ -9,7 +9,10 @@ from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, TextField, 
 from django.db.models.functions import Concat, Length, Substr
 from django.utils.translation import gettext as _
 
+from django_belay import conf
+from django_belay.contract.encryption import remember_keys
 from django_belay.models import Step
+from django_belay.records.encrypted_data import reveal_step
 from django_belay.records.reserved import ANSWER, FAILED, REQUEST
 from django_belay.records.step_history import unwrap
 
@@ -39,9 +42,9 @@ def unanswered_requests() -> QuerySet[Any]:
 
 def find_prompts(records: Iterable[tuple[str, bytes | None]]) -> dict[str, str]:
     """Return the prompts among the names and values of steps, by request ID. Erased requests have none."""
-    prompts = {}
+    prompts, keys = {}, remember_keys(conf.get().encryption_keys)
     for name, value in records:
-        match unwrap(decode(value)) if name.startswith(REQUEST) else None:
+        match unwrap(decode(reveal_step(name, value, keys))) if name.startswith(REQUEST) else None:
             case {"prompt": str(prompt)} if prompt.strip():
                 prompts[name.removeprefix(REQUEST)] = prompt
     return prompts

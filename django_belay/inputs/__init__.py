@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Never, NoReturn
 
 from django_belay.contract import envelope
-from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.encryption import DATA_MARKER, is_encrypted, is_encrypted_data
 from django_belay.contract.json_size import find_excess, to_bounded_jsonb
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads
 from django_belay.contract.lazy import resolve_lazy
@@ -377,6 +377,8 @@ def encode_new_result(function: Callable[..., Any] | None, value: Any) -> bytes:
         raise PayloadTooLarge(
             "The result", size=excess or len(data), limit=limit, setting="a fixed limit", is_exact=not excess
         )
+    if DATA_MARKER.encode() in data and is_encrypted_data(envelope.decode(data)):
+        raise envelope.EnvelopeError(f"value: the key {DATA_MARKER!r} is reserved for encrypted data")
     return data
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
+from django_belay import conf
 from django_belay._api.extension_jobs import find_extension, format_attempts
 from django_belay._api.privacy import mask_keys
 from django_belay.contract.error_entry import OMITTED, format_error_entry
@@ -26,6 +27,7 @@ from django_belay.handles import StepRecord
 from django_belay.management.log_report import format_log
 from django_belay.management.next_commands import format_repeats, list_commands
 from django_belay.management.output import dump, format_table, job_as_json, printable, summarize_task
+from django_belay.records.encrypted_data import reveal_value
 from django_belay.records.reports import decode_reports
 from django_belay.records.reserved import DIVERGED, STATE_SIGNAL, get_visible_meta
 from django_belay.records.tags import get_tags, select_values
@@ -103,14 +105,14 @@ def _list_details(facts: JobFacts) -> Iterator[tuple[str, object]]:
 
 def _list_payloads(row: JobRow) -> Iterator[tuple[str, object]]:
     storage, scopes = storage_for_client().storage, [job_scope(row.id)]
-    job = summarize_task(job_as_json(row))
+    job, keys = summarize_task(job_as_json(row)), conf.get().encryption_keys
     yield "Input", dump(job["input"])
     yield "Meta", get_visible_meta(row.meta)
     yield "Tags", ", ".join(sorted(select_values(get_tags(row.meta))))
     if published := storage.find_signal(scopes, STATE_SIGNAL):
-        yield "Published", dump(published.payload)
+        yield "Published", dump(reveal_value(published.payload, keys))
     if row.result is not None:
-        yield "Result", dump(job["result"])
+        yield "Result", dump(reveal_value(job["result"], keys))
     if diverged := storage.find_signal(scopes, DIVERGED):
         for report in decode_reports(diverged.payload):
             yield "Warning" if report.is_warning else "Divergence", report.text

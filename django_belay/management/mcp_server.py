@@ -27,7 +27,7 @@ from django_belay._api.tags import lacks_tenant, list_tenant_names, resolve_tags
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
-from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.encryption import DATA_MARKER, is_encrypted, is_encrypted_data
 from django_belay.contract.state import State, to_stored_state
 from django_belay.exceptions import BelayError
 from django_belay.explanation.facts import JobFacts
@@ -42,6 +42,7 @@ from django_belay.queries.retrying import error_condition
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.queries.tags import iter_tagged
 from django_belay.records.approval_record import is_raw_answer
+from django_belay.records.reserved import HIDDEN_STEPS
 
 #: Longer payloads are truncated, so that one job cannot fill the model's context.
 MAX_VALUE_LENGTH: Final = 10_000
@@ -197,7 +198,9 @@ class Tools:
         job = output.summarize_task(output.job_as_json(handle.job))
         if isinstance(job["errors"], list):
             job["errors"] = job["errors"][::-1]  # Keeps the latest error if the list is truncated.
-        steps = [dataclasses.asdict(step) for step in handle.steps()[-MAX_STEPS:]]
+        # Unlike handle.steps(), this leaves encrypted values encrypted.
+        visible = [step for step in client.get_steps(handle.job.id) if not step.name.startswith(HIDDEN_STEPS)]
+        steps = [dataclasses.asdict(client.StepRecord.of(step)) for step in visible[-MAX_STEPS:]]
         for row, names in ((job, _PAYLOAD_FIELDS), *((step, ("value",)) for step in steps)):
             for name in names:
                 value = row.pop(name)
@@ -349,7 +352,7 @@ def _describe_advice(facts: JobFacts) -> dict[str, Any]:
 
 def _limit(value: Any) -> Any:
     """Return a payload, or a description of it if it is encrypted or too long."""
-    if is_encrypted(value):
-        return {"$encrypted": True}
+    if is_encrypted(value) or is_encrypted_data(value):
+        return {DATA_MARKER: True}
     text = output.dump(value)
     return value if len(text) <= MAX_VALUE_LENGTH else {"$truncated": text[:MAX_VALUE_LENGTH]}

@@ -343,6 +343,7 @@ _value(
     outcome.MISMATCH_SCOPE + "<digest>", "The `await_scope` of a job that a mismatch or an accident froze."
 )
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input, or an encrypted job's errors, log or time zones.")
+_value(encryption.DATA_MARKER, "A value, a payload or the hashes in a record of an encrypted job.")
 _value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
 #: The stages are stored as the text of an entry with this key. Some releases did not write it.
 STAGES_KEY = _value("$stages", "The entry in `$alerts` that says how each problem has got worse.")

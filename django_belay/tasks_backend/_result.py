@@ -17,6 +17,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.state import State
 from django_belay.records.arguments import read_input
+from django_belay.records.encrypted_data import read_result
 from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
@@ -97,7 +98,7 @@ def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) ->
         worker_ids=_worker_ids(job, attempts),
     )
     if job.state == "succeeded":
-        set_return_value(result, envelope.decode(job.result))
+        set_return_value(result, read_result(job.result, conf.get().encryption_keys))
     return result
 
 

@@ -27,6 +27,7 @@ from django_belay.engine.contexts.sync_context import JobContext, get_job_run
 from django_belay.exceptions import StorageError
 from django_belay.inputs.signatures import read_signature
 from django_belay.inputs.tasks import TaskCodec
+from django_belay.records.encrypted_data import read_result
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
@@ -199,7 +200,7 @@ def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes |
         return
     if state == "succeeded" and result is not None and result.id == str(job.id):
         # The common case needs no query: a success adds no error and no attempt.
-        set_return_value(result, envelope.decode(value))
+        set_return_value(result, read_result(value, conf.get().encryption_keys))
         update_result(result, finished_at=to_project_time(conf.clock().now()))
     else:
         storage = storage_for_client().storage.pinned_to([job])

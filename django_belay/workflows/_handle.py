@@ -26,9 +26,10 @@ from django_belay._api.results import (
 )
 from django_belay._compat.cpython import find_running_loop
 from django_belay.conf import tenants
-from django_belay.contract import envelope, refusals
+from django_belay.contract import refusals
 from django_belay.contract.actions import Cancel
 from django_belay.contract.doom import is_doomed
+from django_belay.contract.encryption import remember_keys
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
 from django_belay.contract.refusals import recurring
@@ -46,6 +47,7 @@ from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotF
 from django_belay.handles import JobHandle
 from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.records.debounce import is_next
+from django_belay.records.encrypted_data import read_result
 from django_belay.records.lines import get_serial_key
 from django_belay.records.reserved import SUCCESSION_KEY
 from django_belay.records.tenancy import get_schema
@@ -355,7 +357,8 @@ class WorkflowHandle:
 
     def _read_results(self, exclude: Collection[str] = ()) -> dict[str, JSON]:
         rows = [row for row in self._rows() if row.state == "succeeded" and row.wf_name not in exclude]
-        return {member_name(row.id, row.wf_name): envelope.decode(row.result) for row in rows}
+        keys = remember_keys(conf.get().encryption_keys)
+        return {member_name(row.id, row.wf_name): read_result(row.result, keys) for row in rows}
 
     @releasing_connections()
     def _is_unfinished(self) -> bool:

@@ -923,6 +923,20 @@ PROTECTIONS: Final = (
         "tests/integration/api/test_argument_details.py::test_nothing_is_stored_where_it_does_not_apply",
     ),
     Protection(
+        "encrypted data: the hashes in a header",
+        "records/encrypted_data.py",
+        "if key not in _OUTLINE and item}",
+        "if False}",
+        "tests/integration/api/test_encrypted_data.py::test_records_have_no_readable_hash",
+    ),
+    Protection(
+        "encrypted data: a run reads its key once",
+        "engine/run.py",
+        "if id(self.function) not in loaded:",
+        "if True:",
+        "tests/integration/api/test_encrypted_data.py::test_run_reads_its_key_once[False]",
+    ),
+    Protection(
         "encrypted errors: an ack",
         "engine/endings/acks.py",
         "if has_secrets(job, claim.definition):",

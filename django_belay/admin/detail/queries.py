@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
@@ -15,6 +15,7 @@ from django.db.models.functions import Cast, Length, Substr
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
+from django_belay import conf
 from django_belay._api import form_data
 from django_belay._api.privacy import mask_input
 from django_belay._api.timezones import to_utc
@@ -22,6 +23,7 @@ from django_belay.admin.history import entries_since, prepare_entries
 from django_belay.admin.payload import format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
+from django_belay.contract.encryption import remember_keys
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import read_scopes
@@ -31,6 +33,7 @@ from django_belay.explanation.values import MAX_BYTES, MAX_INTERNAL_BYTES
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.records.compensations import DECLARED, get_step_name
+from django_belay.records.encrypted_data import reveal_payload, reveal_result, reveal_step
 from django_belay.records.reserved import (
     ABORT,
     ANSWER,
@@ -185,7 +188,11 @@ def read_step_values(
     if with_payloads:
         allowed |= Q(size__lte=MAX_BYTES)
     rows = _with_value(Step.objects.filter(job_id=job_id, seq__in=numbers), allowed)
-    return {row["name"]: row for row in rows.values("name", "size", "content")}
+    keys = remember_keys(conf.get().encryption_keys) if with_payloads else ()
+    return {
+        row["name"]: {**row, "content": reveal_step(row["name"], row["content"], keys)}
+        for row in rows.values("name", "size", "content")
+    }
 
 
 def read_event_values(
@@ -193,7 +200,7 @@ def read_event_values(
 ) -> dict[int, dict[str, Any]]:
     """Load the ``size`` and, if small, ``content`` of events."""
     rows = _with_payload(Event.objects.filter(job_id=job_id, seq__in=numbers), with_payloads)
-    return {row["seq"]: row for row in rows.values("seq", "size", "content")}
+    return {row["seq"]: row for row in _reveal(rows.values("seq", "size", "content"))}
 
 
 def _events(job_id: int, page: HistoryPage, before: int | None) -> list[Any]:
@@ -214,7 +221,12 @@ def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
 def read_signal_rows(signals: QuerySet[Any], limit: int, *, with_payloads: bool) -> list[dict[str, Any]]:
     """Load up to ``limit`` signals with their ``size``, and their ``content`` if it is small."""
     rows = _with_payload(signals, with_payloads)
-    return list(rows.values("scope", "name", "inserted_at", "size", "content")[:limit])
+    return _reveal(rows.values("scope", "name", "inserted_at", "size", "content")[:limit])
+
+
+def _reveal(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    keys = remember_keys(conf.get().encryption_keys)
+    return [{**row, "content": reveal_payload(row.get("scope"), row["content"], keys)} for row in rows]
 
 
 def get_request_id(name: str) -> str:
@@ -266,8 +278,13 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
     if length > MAX_FULL_BYTES:
         return _("This value is too large to display (%(size)s).") % {"size": filesizeformat(length)}
     value = rows.values_list(column, flat=True).first()
-    if is_binary:
-        value = envelope.decode_or_opaque(value)
+    keys = conf.get().encryption_keys
+    if source == "result":
+        value = reveal_result(value, keys)
+    elif source == "step":
+        value = envelope.decode_or_opaque(reveal_step(name, value, keys))
+    elif source == "signal":
+        value = reveal_payload(unquote(name.partition(" ")[0]), value, keys)
     if source == "input":
         value = mask_input(rows.values_list("kind", flat=True).first() or "", value)
     if source == "step":

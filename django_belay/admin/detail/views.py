@@ -38,6 +38,7 @@ from django_belay.explanation.suggestions import has_effect
 from django_belay.explanation.values import decode
 from django_belay.models import Job, Signal, Step
 from django_belay.queries.retrying import step_errors
+from django_belay.records.encrypted_data import reveal_value
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reports import decode_reports
@@ -235,7 +236,9 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
 def _payloads(job: Any, published: Payload | None, urls: JobUrls) -> list[tuple[str, Payload]]:
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
-    if not job.has_continued and (result := build_row_payload(row, urls.value(job.pk, "result"), decode)):
+    if not job.has_continued and (
+        result := build_row_payload(row, urls.value(job.pk, "result"), _decode_result)
+    ):
         payloads.append((_("Result"), result))
     if published:
         payloads.append((_("Published value"), published))
@@ -252,6 +255,10 @@ def _payloads(job: Any, published: Payload | None, urls: JobUrls) -> list[tuple[
     return payloads
 
 
+def _decode_result(data: bytes) -> Any:
+    return reveal_value(decode(data), conf.get().encryption_keys)
+
+
 def _published(job: Any, history: HistoryPage, urls: JobUrls) -> tuple[dict[str, str] | None, Payload | None]:
     """Return the progress in the value that the job published or inherited, and the rest of that value."""
     own = (row for row in history.signals if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL))
@@ -260,7 +267,8 @@ def _published(job: Any, history: HistoryPage, urls: JobUrls) -> tuple[dict[str,
         if value is None:
             return None, build_row_payload(row, url)
     elif isinstance(job.meta, dict) and STATE_SIGNAL in job.meta:
-        value, url = job.meta[STATE_SIGNAL], urls.value(job.pk, "meta")
+        value = reveal_value(job.meta[STATE_SIGNAL], conf.get().encryption_keys)
+        url = urls.value(job.pk, "meta")
     else:
         return None, None
     match value:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay._compat.frames import drop_tracebacks
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.outcome import (
     ACCIDENT,
@@ -38,6 +39,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, lease_log, outcome_name, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.inputs import encode_new_result
+from django_belay.records.encrypted_data import encrypt_result
 from django_belay.records.lines import holds_turn
 from django_belay.records.messages import CONTINUED, Continuation
 from django_belay.records.unfreezing import is_early_error
@@ -219,7 +221,10 @@ class Finisher:
             return build_ack(run, Continued(CONTINUED), self._services, value.job)
         # The annotation of a chunk function describes the whole chunk.
         function = None if run.definition.options.chunk else run.definition.function
-        return build_ack(run, Succeeded(encode_new_result(function, value)), self._services)
+        data, keys = encode_new_result(function, value), self._services.options.encryption_keys
+        if keys and is_encrypted(run.job.input):
+            data = encrypt_result(data, keys)
+        return build_ack(run, Succeeded(data), self._services)
 
     def _conclude(self, run: Run, ending: Ending, error: BaseException) -> Ack | None:
         job, timeout_s = run.job, run.definition.options.timeout

@@ -246,7 +246,9 @@ class RowBuilder:
         has_times = options.run_after is not None or options.deadline is not None
         self.is_constant = self._is_plain and not (meta_sources or options.meta or has_times)
         if not self._is_plain:
-            self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
+            self._keys = CallKeys(
+                kind, registry, meta, limits, encrypted=bool(options.encrypted), decode=decode
+            )
 
     @property
     def may_call_project(self) -> bool:
@@ -429,7 +431,15 @@ class ChildRowBuilder:
     An unregistered kind is assumed to belong to another SDK, so its input is not checked against a signature.
     """
 
-    def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
+    def __init__(
+        self,
+        job: ChildJob,
+        registry: Registry,
+        options: WorkerOptions,
+        *,
+        now: datetime,
+        encrypts: bool = False,
+    ) -> None:
         self._limits: dict[str, Any] = {"max_depth": options.max_depth, "max_bytes": options.max_input_bytes}
         self.kind, self._definition, job_options = resolve_child(job, registry)
         if job_options.unique or job_options.debounce:  # The spawn needs the row's unique key.
@@ -438,6 +448,8 @@ class ChildRowBuilder:
                 f"Cannot spawn {self.kind} because child jobs cannot have their own {option} key. "
                 f"Remove the option, or pass job.using({option}=None) instead."
             )
+        if encrypts:
+            job_options = replace(job_options, encrypted=True)
         self._defaults = job.input if isinstance(job, ForeignSpawnable) else {}
         self._rows = RowBuilder(
             self.kind,

@@ -55,6 +55,7 @@ from django_belay.exceptions import (
 from django_belay.inputs import encode_result
 from django_belay.records import acceptance
 from django_belay.records.compensations import get_recorded, get_step_name
+from django_belay.records.encrypted_data import reveal_result
 from django_belay.records.replacement import find_original_id
 from django_belay.records.reserved import (
     ACCEPTED,
@@ -223,7 +224,7 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps, storage: Storage) -> 
         (pair for pair in zip(expected, named, strict=True) if pair[0] != pair[1]), None
     )
     if result.ending == "done" and job.state == "succeeded":
-        result.matches = envelope.decode_or_opaque(job.result) == result.value
+        result.matches = reveal_result(job.result, steps.keys) == result.value
 
 
 def _omit_accepted(result: Replay, history: History) -> None:
@@ -332,7 +333,7 @@ class ReplaySteps(Steps):
                 f"Step {foreign.name!r} of job {foreign.job_id} was recorded in the Elixir SDK's format. "
                 "Run the job with the SDK that started it."
             )
-        self._history = History(steps)
+        self._history = History(self.decrypt(steps))
         self._stopper = stopper
         self.read: dict[str, None] = {}
         self.repeated: set[str] = set()

@@ -11,6 +11,7 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job
 from django_belay.engine import deadlines
 from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.limits.debits import confirm_start
 from django_belay.engine.run import Decline, Run
 from django_belay.engine.services import Services
@@ -83,6 +84,8 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
 
 def note_rejected_input(job_run: DurableRun, error: Exception) -> None:
     """Treat invalid arguments as a mismatch if the job has a step history, because earlier code accepted them."""
+    if job_run.has_calls and isinstance(job_run.calls.stop, InvalidInput):
+        note_difference(error, "Its step history is encrypted with a key that is not in ENCRYPTION_KEYS.")
     names = job_run.steps.names() if job_run.has_calls and job_run.steps.has_history else ()
     if not all(name.startswith((ATTEMPT_STEP, RULES, UNFROZEN)) for name in names):
         job_run.calls.mismatch(error, "It no longer accepts the arguments that an earlier run accepted.")

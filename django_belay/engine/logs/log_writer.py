@@ -19,7 +19,7 @@ from django_belay.contract.job import JSON, Lease
 from django_belay.contract.json_value import dumps
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.clock import Clock
-from django_belay.engine.run import Run, has_secrets
+from django_belay.engine.run import Run, bind_keys, has_secrets
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, Contended, StatementTimeout, Unavailable
 from django_belay.records.job_log import MAX_BYTES, MAX_LINES, LogLine, LogMessage, Tail, trim
@@ -58,14 +58,14 @@ class _Buffer:
         written: Exists once such a write has begun, and is set when the latest one has ended.
     """
 
-    __slots__ = ("due_at", "earlier", "is_closed", "is_secret", "leases", "lines", "written")
+    __slots__ = ("due_at", "earlier", "is_closed", "keys", "leases", "lines", "written")
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, keys: Sequence[Key]) -> None:
         members = run.members if type(run) is ChunkRun else [run]
         self.leases = run.leases
         self.earlier = {member.job.id: _NO_LINES for member in members if member.is_first}
         self.due_at = run.started_at + INTERVAL_S
-        self.is_secret = has_secrets(run.job, run.definition)
+        self.keys = bind_keys(run, keys) if has_secrets(run.job, run.definition) else None
         self.lines: list[LogLine] = []
         self.written: threading.Event | None = None
         self.is_closed = False
@@ -105,7 +105,7 @@ class LogWriter:
     def add(self, run: Run, message: LogMessage) -> None:
         # No lock is taken, because an interrupt or a signal handler can arrive at any point of the job's code.
         if run.log_buffer is None:
-            created = _Buffer(run)
+            created = _Buffer(run, self._keys)
             run.log_buffer = run.log_buffer or created  # Another of its threads may have been faster.
         buffer = run.log_buffer
         buffer.lines.append(LogLine(self._clock.now(), 0, message))
@@ -117,7 +117,7 @@ class LogWriter:
         if buffer is None:
             return False
         is_long = monotonic() - run.started_at > INTERVAL_S / 2  # Its log may be being written by then.
-        return buffer.is_secret or is_long or self._is_stopping or not run.is_first
+        return buffer.keys is not None or is_long or self._is_stopping or not run.is_first
 
     def close(self, run: Run) -> None:
         if buffer := run.log_buffer:
@@ -238,7 +238,9 @@ class LogWriter:
             size = 0
             for lease, tail in buffer.build_tails().items():
                 with suppress(BelayError):  # Without a key, only this log is lost. The job's errors say why.
-                    payload = encrypt(dumps(tail.encode()), self._keys) if buffer.is_secret else tail.encode()
+                    payload = (
+                        tail.encode() if buffer.keys is None else encrypt(dumps(tail.encode()), buffer.keys)
+                    )
                     logs[lease] = _EncodedLog(payload, tail.size)
                     size += logs[lease].size
             buffer.due_at = max(buffer.due_at, monotonic() + size / BYTES_PER_S)

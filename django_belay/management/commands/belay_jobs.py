@@ -28,9 +28,11 @@ from django_belay.contract.actions import (
     Retry,
     Unfreeze,
 )
+from django_belay.contract.encryption import remember_keys
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget
 from django_belay.contract.state import FROZEN, STATES, format_state, to_stored_state
+from django_belay.db import storage_for_client
 from django_belay.exceptions import JobNotFound
 from django_belay.explanation.facts import JobFacts
 from django_belay.explanation.final_work import describe_repeated
@@ -51,6 +53,7 @@ from django_belay.queries.retrying import step_errors
 from django_belay.queries.search import filter_terms, parse_terms
 from django_belay.queries.tags import iter_tagged
 from django_belay.records import acceptance
+from django_belay.records.encrypted_data import reveal_value
 from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.messages import has_continued
 from django_belay.registry import registry
@@ -184,10 +187,13 @@ class Command(PrintingCommand):
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        steps, events = handle.steps(), client.get_events(handle.job.id, limit=MAX_EVENTS)
+        steps, keys = handle.steps(), remember_keys(conf.get().encryption_keys)
+        stored = storage_for_client().storage.list_events(handle.job.id, limit=MAX_EVENTS)
+        events = [replace(event, payload=reveal_value(event.payload, keys)) for event in stored]
         if self.format != "text":
-            errors = decrypt_errors(handle.job.errors, conf.get().encryption_keys)
+            errors = decrypt_errors(handle.job.errors, keys)
             job = output.job_as_json(replace(handle.job, errors=errors))
+            job["result"] = reveal_value(job["result"], keys)
             self.stdout.write(
                 output.dump({"job": job, "steps": steps, "events": events, **log_as_json(handle.job)})
             )

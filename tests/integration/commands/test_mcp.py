@@ -195,6 +195,19 @@ def test_encrypted_and_long_payloads_are_not_returned_whole() -> None:
     assert list(call("get_job", job_id=jobs.echo.enqueue("x" * 20_000).id)["job"]["input"]) == ["$truncated"]
 
 
+@job(kind="mcp.secret", encrypted=True)
+def load_token(ctx):
+    return ctx.step("load", str, "token")
+
+
+def test_encrypted_steps_and_results_are_not_decrypted() -> None:
+    create_user("view_job", "view_job_payload")
+    handle = load_token.enqueue()
+    drain()
+    found = call("get_job", job_id=handle.id)
+    assert found["job"]["result"] == found["steps"][0]["value"] == {"$encrypted": True}
+
+
 def test_actions_need_both_the_option_and_the_permission() -> None:
     create_user("view_job", "retry_job")
     failed, retrying = make_failures()

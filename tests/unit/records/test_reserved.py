@@ -10,7 +10,7 @@ PACKAGE = ROOT / "django_belay"
 #: The modules that may spell out a name: the declaration, and those of the contract that it refers to.
 SOURCES = {"records/reserved.py", "contract/names.py", "contract/outcome.py", "contract/encryption.py"}
 #: Placeholders in output, which are never stored, and one case of ``$<type>``.
-NOT_RECORDS = {"$opaque", "$encrypted", "$truncated", "$dict"}
+NOT_RECORDS = {"$opaque", "$truncated", "$dict"}
 NAME = r"\$[a-z][a-z_-]*"
 DECLARED = {name for record in RECORDS for name in re.findall(NAME, record.pattern)}
 

@@ -39,12 +39,6 @@ class FieldRecords:
         errors = self._job.errors if isinstance(self._job.errors, list) else []
         return any(map(has_died, errors)) or ORIGIN_KEY in self._job.meta
 
-    def dump(self, record: InstanceFields) -> Any:
-        text = record.dumps()
-        if is_encrypted(self._job.input):
-            return encrypt(text.encode(), self._services.options.encryption_keys)
-        return text
-
     def load(self, stored: Any) -> InstanceFields | None:
         if not is_encrypted(stored):
             return InstanceFields.loads(stored) if stored else None
@@ -79,7 +73,8 @@ class FieldRecords:
         given = encode_given(hashes, MAX_FIELD_BYTES)
         if given and not self._steps.is_read_only and self._services.hooks.can_write():
             # A record without ``attributes`` has the format of 1.2, which omits ``given``.
-            payload = self.dump(InstanceFields(attributes=[], given=given))
+            text = InstanceFields(attributes=[], given=given).dumps()
+            payload = encrypt(text.encode(), self._steps.keys) if self._steps.is_secret else text
             scope, storage, now = job_scope(self._job.id), self._services.storage, self._services.clock.now()
             with self._run.uninterrupted():
                 self._call_storage(lambda: storage.write_signal(scope, GIVEN, payload, now=now))

@@ -13,6 +13,7 @@ from django_belay.engine.durable.calls.identities import list_digests, name_chil
 from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.children.child_waits import ChildrenWait
 from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.waits.payloads import using_keys
 from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
 from django_belay.engine.endings.mismatches import note_difference
 from django_belay.engine.enqueueing.rows import Spawnable
@@ -72,7 +73,8 @@ class ChildCall:
 
     def _list_digests(self) -> Sequence[str]:
         text = json_text(self._job.definition.codec.normalize(self._input))
-        return list_digests(self._job_run.services, text, is_secret=self._job.options.encrypted)
+        with using_keys(self._job_run):
+            return list_digests(self._job_run.services, text, is_secret=bool(self._job.options.encrypted))
 
     def spawn(self) -> None:
         """Enqueue the child job, unless an earlier run has."""

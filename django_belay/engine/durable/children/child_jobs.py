@@ -22,7 +22,9 @@ from django_belay.engine.durable.calls.identities import list_digests, list_kind
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import foreign_step_error
 from django_belay.engine.durable.tasks import find_sequence
+from django_belay.engine.durable.waits.payloads import using_keys
 from django_belay.engine.enqueueing.former_keys import keep_former_keys
+from django_belay.engine.enqueueing.placeholders import list_parameters
 from django_belay.engine.enqueueing.refusals import check_new_keys
 from django_belay.engine.enqueueing.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
 from django_belay.engine.telemetry import call_hook, format_count
@@ -44,6 +46,7 @@ from django_belay.records.retention import inherit_periods
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.records.step_history import Header, read_value
 from django_belay.records.tags import get_tags, inherit_tags
+from django_belay.registry import get_key
 from django_belay.storage.base import Inserted
 
 #: Rows per insert. The first child jobs can run while later ones are still being inserted.
@@ -111,8 +114,9 @@ class ChildJobs:
     def _identify(self, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[str]:
         services, data = self._services, fingerprint(inputs)
         kind, _, options = resolve_child(job, services.registry)
-        texts = (f"{name} {data}" for name in list_kinds(services, kind))
-        return [one for text in texts for one in list_digests(services, text, is_secret=options.encrypted)]
+        texts, is_secret = (f"{name} {data}" for name in list_kinds(services, kind)), bool(options.encrypted)
+        with using_keys(self._job_run):
+            return [one for text in texts for one in list_digests(services, text, is_secret=is_secret)]
 
     def _check_history(self, name: str, identities: Sequence[str], count: int) -> None:
         """Reject or report a spawn whose name belongs to a different one."""
@@ -170,7 +174,10 @@ class ChildJobs:
                 )
             )
         services, parent_id = self._services, self._parent_id
-        builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())
+        encrypts = self._steps.is_secret and self._may_encrypt(job, inputs)
+        builder = ChildRowBuilder(
+            job, services.registry, services.options, now=services.clock.now(), encrypts=encrypts
+        )
         rows = [
             builder.make(
                 arguments,
@@ -191,6 +198,22 @@ class ChildJobs:
             rows = [replace(row, meta=inherit_tags(row.meta, self._run.job.meta)) for row in rows]
         check_new_keys(rows, services.options)
         return self._steps.retry(lambda: keep_former_keys(rows, services.storage))
+
+    def _may_encrypt(self, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> bool:
+        """Return whether child jobs can inherit encryption, and still share a line or a partition with plain jobs."""
+        services = self._services
+        kind, _, options = resolve_child(job, services.registry)
+        definition = services.registry.find(kind)
+        if definition is None or definition.extension or options.encrypted is not None:
+            return False
+        if options.serial and get_key(options.serial.key) is True:
+            return False
+        queue = options.queue
+        partition = services.queues.get_limits(queue).partition or services.options.partitions.get(queue)
+        if partition is None or partition.column != "input":
+            return True
+        passed = (partition.key in one for one in inputs if isinstance(one, Mapping))
+        return partition.key not in list_parameters(definition) and not any(passed)
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> Sequence[Inserted]:
         services = self._services

@@ -16,7 +16,6 @@ from dataclasses import asdict
 from datetime import datetime, timedelta
 
 from django_belay.contract import envelope, names
-from django_belay.contract.encryption import Key
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
@@ -26,6 +25,7 @@ from django_belay.engine.durable.children.failed_children import resume_cancelle
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.child_outcomes import read_outcome
 from django_belay.engine.durable.suspension import Wait
+from django_belay.engine.durable.waits.payloads import unprotect
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.child_work import (
     HAS_CHILD_WORK,
@@ -244,8 +244,7 @@ class ChildrenWait(Wait[list[JSON]]):
             self._steps.record(self.name, self._header.wrap(None))
 
     def result(self) -> list[JSON]:
-        keys = self._job_run.services.options.encryption_keys
-        results = [_decode_result(self._outcomes[job_id], keys) for job_id in self._ids]
+        results = [_decode_result(self._job_run, self._outcomes[job_id]) for job_id in self._ids]
         failures = [result for result in results if isinstance(result, JobError)]
         error = ChildrenFailed(failures, results) if failures and not self._return_exceptions else None
         if not self._has_recorded_failures:
@@ -368,9 +367,9 @@ def _split_failures(outcomes: Sequence[ChildOutcome]) -> list[list[JSON]]:
     return parts
 
 
-def _decode_result(outcome: ChildOutcome, keys: Sequence[Key]) -> JSON:
+def _decode_result(job_run: DurableRun, outcome: ChildOutcome) -> JSON:
     if outcome.state == "succeeded":
-        value = envelope.decode(outcome.result)
+        value = unprotect(job_run, envelope.decode(outcome.result))
         check_result_not_erased(outcome.job_id, value)
         return value
     return read_job_error(
@@ -378,7 +377,7 @@ def _decode_result(outcome: ChildOutcome, keys: Sequence[Key]) -> JSON:
         outcome.kind,
         outcome.state,
         outcome.errors,
-        keys,
+        job_run.steps.keys,
         attempt=outcome.attempt,
         max_attempts=outcome.max_attempts,
     )

@@ -17,6 +17,7 @@ from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import read_signature
 from django_belay.inputs.zones import restore_zones
 from django_belay.records.compensations import find_undone_step, get_declared_schema
+from django_belay.records.encrypted_data import decrypt_step
 from django_belay.records.step_history import read_value
 from django_belay.records.value_types import decode_result
 
@@ -60,7 +61,8 @@ def _resolve_undo(
             return _missing(
                 f"The compensation {call['step']!r} is no longer the undo of a step {call['undoes']!r}."
             )
-        arguments[RESULT] = result and decode_result(envelope.decode(result.value), definition.codec)
+        data = decrypt_step(result.name, result.value, services.options.encryption_keys) if result else None
+        arguments[RESULT] = result and decode_result(envelope.decode(data), definition.codec)
     return Call(undo, arguments)
 
 

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from inspect import Parameter
 
 from django_belay.contract import envelope
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import is_reserved, job_scope
 from django_belay.contract.state import is_terminal
@@ -28,6 +29,7 @@ from django_belay.records.compensations import (
     get_withdrawal,
     list_compensations,
 )
+from django_belay.records.encrypted_data import decrypt_steps
 from django_belay.records.reserved import FAILED, STOPPED
 from django_belay.records.step_history import CallName, Header, read_header, read_value
 from django_belay.storage.base import NewStep
@@ -48,6 +50,8 @@ def settle(services: Services, job: Job, now: datetime) -> None:
         return
     if NEEDED in names:
         steps = [*steps, *_read_handler_steps(services, job, steps, now)]
+    if is_encrypted(job.input):  # The fingerprints of arguments are encrypted.
+        steps = decrypt_steps(steps, services.options.encryption_keys)
     for declaration, call in _match(services, undos, steps):
         value = envelope.encode(Header().wrap({_SETTLED_BY: call}))
         services.storage.put_step(

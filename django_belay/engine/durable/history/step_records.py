@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
+from django_belay.contract.encryption import Key, is_encrypted
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import callbacks
@@ -19,12 +20,13 @@ from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.earlier_calls import EarlierCalls
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.outage import retry_during_outage
-from django_belay.engine.run import CancelStage, Decline, Run
+from django_belay.engine.run import CancelStage, Decline, Run, bind_keys
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Cancel, JobNotFound, LeaseLost, Snooze
 from django_belay.records import acceptance
 from django_belay.records.cleanup import REPLACED
+from django_belay.records.encrypted_data import decrypt_step, decrypt_steps, encrypt_step
 from django_belay.records.reserved import RULES
 from django_belay.records.step_history import (
     Header,
@@ -35,12 +37,15 @@ from django_belay.records.step_history import (
     unwrap,
 )
 from django_belay.storage.base import NewStep, StepWritten, Storage
+from django_belay.storage.base.steps import PendingStep
 
 T = TypeVar("T")
 
 
 class StepRecords:
     """The step history of one run. A resumed job loads it in one query, and a first run skips that query.
+
+    An encrypted job's records are encrypted on their way to the storage, and ``history`` has them decrypted.
 
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
@@ -61,6 +66,7 @@ class StepRecords:
         self._load_lock = threading.Lock()
         self.write_lock = threading.RLock()
         self._used: dict[str, object] = {}
+        self.is_secret = is_encrypted(run.job.input)
         self._budgets = Budgets(run, services)
         self.is_cancel_requested = self.is_replaced = self.defers_cancel = self.has_tasks = False
         # When the last unused status was requested, and the monotonic time at which the job then continued.
@@ -75,6 +81,18 @@ class StepRecords:
                     if acceptance.name_record(problem) not in self._history.steps:
                         self.divergences.note(problem, callbacks.CURE)
             return self._history
+
+    @cached_property
+    def keys(self) -> Sequence[Key]:
+        return bind_keys(self._run, self._services.options.encryption_keys)
+
+    def encrypt(self, step: NewStep) -> NewStep:
+        """Return a step as it is stored."""
+        return replace(step, value=encrypt_step(step.name, step.value, self.keys)) if self.is_secret else step
+
+    def decrypt(self, steps: Sequence[Step]) -> Sequence[Step]:
+        """Return stored steps as they were recorded."""
+        return decrypt_steps(steps, self.keys) if self.is_secret else steps
 
     @property
     def earlier_calls(self) -> EarlierCalls:
@@ -160,6 +178,8 @@ class StepRecords:
             return recorded.value if recorded else value
 
         value = self.retry(write)
+        if self.is_secret:
+            value = decrypt_step(name, value, self.keys)
         if value is not None:
             self._remember(NewStep(name=name, value=value), value)
         return value
@@ -194,7 +214,7 @@ class StepRecords:
             steps = self.retry(lambda: self._services.storage.get_steps(job_id))
         self._run.prefetched_steps = None
         self._snooze_if_foreign(steps)
-        return steps
+        return self.decrypt(steps)
 
     def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
         """Raise ``Decline`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
@@ -248,8 +268,8 @@ class StepRecords:
             self._run.is_spared = self._run.is_cancelled_automatically(storage)
 
     def _write(self, step: NewStep) -> StepWritten:
-        tries = 0
-        if self._run.unrecorded_rules:  # _find_earlier_write() must compare the value that _put() stores.
+        tries, step = 0, self.encrypt(step)
+        if self._run.unrecorded_rules:  # _find_earlier_write() must compare the value that _store() stores.
             step = self._add_rules(step)
 
         def write() -> StepWritten:
@@ -257,11 +277,22 @@ class StepRecords:
             tries += 1
             with self._services.gate:
                 earlier = self._find_earlier_write(step) if tries > 1 else None
-                return earlier or self._put(self._services.storage, step)
+                return earlier or self._store(self._services.storage, step)
 
-        return self.retry(write)
+        written = self.retry(write)
+        return self._decrypt_written(step.name, written) if self.is_secret else written
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
+        """Like ``_write()``, but try only once, and in any storage."""
+        written = self._store(storage, self.encrypt(step))
+        return self._decrypt_written(step.name, written) if self.is_secret else written
+
+    def _decrypt_written(self, name: str, written: Any) -> Any:
+        if isinstance(written, PendingStep):
+            return written._replace(wait=lambda: self._decrypt_written(name, written.wait()))
+        return replace(written, value=decrypt_step(name, written.value, self.keys))
+
+    def _store(self, storage: Storage, step: NewStep) -> StepWritten:
         """Record a step and charge its cost to every budget that includes the job."""
         job, ancestors = self._run.job, self._budgets.ancestors if step.has_cost else ()
         if self._history and step.name in self._history.stored_names:

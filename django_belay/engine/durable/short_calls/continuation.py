@@ -6,11 +6,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.encryption import is_encrypted, is_encrypted_data
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.key_order import has_two_orders
 from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.waits.payloads import protect, unprotect
 from django_belay.engine.enqueueing.former_keys import list_versions
 from django_belay.engine.enqueueing.keys import CallKeys
 from django_belay.engine.enqueueing.rows import RowBuilder, tag_successor
@@ -94,6 +95,8 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
     state = job_run.steps.retry(lambda: services.storage.find_signal([job_scope(job.id)], STATE_SIGNAL))
     if state:
         meta[STATE_SIGNAL] = state.payload
+    if is_encrypted_data(meta.get(STATE_SIGNAL)):  # The job may outlive the key.
+        meta[STATE_SIGNAL] = protect(job_run, unprotect(job_run, meta[STATE_SIGNAL]))
     options = JobOptions(
         queue=job.queue,
         priority=job.priority,

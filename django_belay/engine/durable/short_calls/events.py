@@ -6,6 +6,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.validation import check_payload
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.waits.payloads import protect
 from django_belay.exceptions import JobNotFound, LeaseLost
 
 
@@ -19,7 +20,9 @@ def emit(job_run: DurableRun, payload: JSON) -> int:
         if found or job_run.steps.is_read_only:
             return 0
         try:
-            number = job_run.write(services.storage.append_event, job_run.run.job.id, payload)
+            number = job_run.write(
+                services.storage.append_event, job_run.run.job.id, protect(job_run, payload)
+            )
         except JobNotFound:
             raise LeaseLost from None
         effects.begin(call)([None])
@@ -34,7 +37,7 @@ def publish(job_run: DurableRun, value: JSON) -> None:
     services, effects = job_run.services, job_run.effects
 
     def write() -> None:
-        if not job_run.write(services.storage.put_state, job_run.run.lease, value):
+        if not job_run.write(services.storage.put_state, job_run.run.lease, protect(job_run, value)):
             raise LeaseLost
         remember([fingerprint(value)])
 

@@ -157,7 +157,7 @@ class NewInstances:
             for followed in self._followed:
                 self._given.prepare_call(followed)
         self._set_running(True)
-        return self._records.dump(self._record)
+        return self._record.dumps()
 
     def _set_running(self, is_running: bool) -> None:
         for followed in self._followed:
@@ -207,7 +207,7 @@ class NewInstances:
         restored = dict.fromkeys(map(id, self._instances), stored)
         for argument in self._arguments.values():
             argument.restored_fields = restored
-        return self._records.dump(self._record)
+        return self._record.dumps()
 
     def _update_given(self, columns: Mapping[str, list[tuple[int, object]]]) -> None:
         """Note the values that the step or the job's code has given to fields that an earlier step set."""

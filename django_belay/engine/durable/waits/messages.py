@@ -17,6 +17,7 @@ from django_belay.contract.validation import check_payload
 from django_belay.engine.contexts.message import Message
 from django_belay.engine.durable.calls.refusals import check_refused
 from django_belay.engine.durable.durable_run import DurableRun
+from django_belay.engine.durable.waits.payloads import protect, unprotect
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.durable.waits.waiting import wait_for_async
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
@@ -60,9 +61,10 @@ class MessageWait(SignalWait):
         if message is None:
             return super().record()
         services, lease = self._job_run.services, self._job_run.run.lease
-        payload = {"id": message.payload["id"], "payload": in_jsonb_order(message.payload["payload"])}
+        content = in_jsonb_order(unprotect(self._job_run, message.payload["payload"]))
+        payload = {"id": message.payload["id"], "payload": content}
         value = {"payload": payload, "inserted_at": iso(self.get_end_time()), "version": 2}
-        step = NewStep(name=self.name, value=envelope.encode(self._add_replies(value)))
+        step = self._steps.encrypt(NewStep(name=self.name, value=envelope.encode(self._add_replies(value))))
 
         def take(now: datetime) -> bytes | None:
             return step.value if services.storage.take_message(lease, message.name, step, now=now) else None
@@ -126,7 +128,7 @@ def reply(job_run: DurableRun, message: Message, value: JSON) -> None:
     if not isinstance(message, Message):
         raise TypeError(f"ctx.reply() expects a message from ctx.receive(), got {type(message).__name__}.")
     job, services, effects = job_run.job, job_run.services, job_run.effects
-    receipt = {"job": job.id, "reply": check_payload(value, services.options, "the reply")}
+    receipt = {"job": job.id, "reply": protect(job_run, check_payload(value, services.options, "the reply"))}
     job_run.calls.check_stop()
     with job_run.run.engine():
         call, _ = effects.find(f"reply-{message.id}")

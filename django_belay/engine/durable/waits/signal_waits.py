@@ -10,6 +10,7 @@ from itertools import takewhile
 from typing import Any
 
 from django_belay.contract import envelope, names
+from django_belay.contract.encryption import is_encrypted_data
 from django_belay.contract.job import JSON, Job, Signal, Step
 from django_belay.contract.key_order import in_jsonb_order
 from django_belay.contract.names import check_signal_key
@@ -19,6 +20,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.suspension import Wait, as_timeout
 from django_belay.engine.durable.waits.branch_starts import get_start
+from django_belay.engine.durable.waits.payloads import unprotect
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import AWAIT, CLEAR, FAILED, FORCED_TIMEOUT, TENANT_SCOPE, WOKE
@@ -253,7 +255,10 @@ def _find(
     job_run: DurableRun, scopes: tuple[str, ...], name: str, newer_than: datetime | None
 ) -> Signal | None:
     storage = job_run.services.storage
-    return job_run.steps.retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+    signal = job_run.steps.retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+    if signal and is_encrypted_data(signal.payload):
+        return replace(signal, payload=unprotect(job_run, signal.payload))
+    return signal
 
 
 def _check_signal(name: object, scope: object) -> None:
