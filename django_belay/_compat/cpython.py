@@ -204,3 +204,14 @@ LOGGERS = logging.root.manager.loggerDict
 def list_loggers() -> dict[str, object]:
     """Return a copy of ``LOGGERS``."""
     return dict(LOGGERS)
+
+
+def read_closure(function: FunctionType) -> dict[str, Any]:
+    """Return the variables that a function shares with the functions around it, by name."""
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            variables[name] = cell.cell_contents
+        except ValueError:  # The variable has no value yet.
+            continue
+    return variables

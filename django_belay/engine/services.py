@@ -73,7 +73,7 @@ class CrashTest(Protocol):
     def warn(self, text: str) -> None:
         """Show a job's warning to the person who runs the test, without failing the test."""
 
-    def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
+    def is_read_later(self, part: object, *, is_returned: bool) -> bool:
         """Return whether the job's code goes on to read a part of an argument that a step has changed."""
 
 

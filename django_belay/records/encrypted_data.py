@@ -35,6 +35,7 @@ from django_belay.records.reserved import (
     AWAIT,
     CALL_KEY,
     CALLED,
+    DATA,
     EFFECTS,
     HEADER_MARKER,
     INBOX_SCOPE,
@@ -62,6 +63,7 @@ _SECRETS: Final[dict[str, list[_Path]]] = {
     SPAWN_INPUT: [("input",)],
     CALL_KEY: [("key", 3)],  # The digest of a KeyRecord.
     UNDO: [("key", 3)],
+    DATA: _WHOLE,
     EFFECTS: _WHOLE,
 }
 #: Longer data is compressed, because Base64 adds a third and a stored value has a limited size.

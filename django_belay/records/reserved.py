@@ -103,6 +103,7 @@ SPAWN_INPUT = _step("$nested:$spawn:input:<name>", "A digest of a spawn's kind a
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
 TRANSACTION = _step("$transaction:<step>:<n>", "A step ran inside a transaction.", _HIDDEN)
 SAVED = _step("$saved:<step>:<n>", "A `ctx.step()` call's arguments and its changes to them.", _HIDDEN)
+DATA = _step("$data:<n>", "The hashes of the data that changed during concurrent steps.", _HIDDEN)
 TRY = _step("$try<n>", "Follows the name of a `ctx.step()` in the records of its later tries.")
 PATCH = _step("$patch:<name>", "The result of `patched()`.")
 CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)

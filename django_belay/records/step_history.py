@@ -37,8 +37,8 @@ _RULES: Final = re.compile(
 #: The number of bytes at the start of a value that ``read_duration()`` needs.
 DURATION_BYTES: Final = 32
 _MAX_PATH_LENGTH: Final = 255
-#: The version of the matching rules. The headers of version 1 do not state it, and releases up to 1.5 wrote 2.
-VERSION: Final = 3
+#: The version of the matching rules. The headers of version 1 do not state it, releases up to 1.5 wrote 2, and 2.0 wrote 3.
+VERSION: Final = 4
 
 
 @dataclass(slots=True)  # Freezing it or requiring keywords would slow down every step.

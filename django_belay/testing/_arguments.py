@@ -5,39 +5,35 @@ from __future__ import annotations
 from typing import Any
 
 from django_belay._compat import django_values
-from django_belay.engine.durable.arguments import argument_changes
+from django_belay.engine.durable.arguments import contents
+from django_belay.engine.durable.arguments.argument_changes import Argument
 from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import is_file
 
 
-class DeepArgument(argument_changes.Argument):
+class DeepArgument(Argument):
     """An argument whose objects and arrays are compared by all the data in them."""
+
+    room = 100_000
 
     def visit_object(self, value: Any) -> None:
         super().visit_object(value)
-        if not is_hashed(value, self.django) and not is_model(value) and self.holds_only_data(value):
+        is_compared = is_hashed(value, self.django) or is_model(value) or id(value) in self._selves
+        if not is_compared and self.holds_only_data(value):
             self.hashed.append(value)
 
     def read_items(self, value: Any) -> dict[Any, Any] | None:
-        return (
-            {"contents": _hash_contents(value)}
-            if argument_changes.is_array(value)
-            else super().read_items(value)
-        )
+        return {"contents": _hash_contents(value)} if contents.is_array(value) else super().read_items(value)
 
-    def read_attributes(self, value: object) -> dict[str, Any]:
-        attributes = super().read_attributes(value)
-        for name, item in attributes.items():
-            # Don't look inside other objects, which may be clients.
-            if type(item) not in argument_changes.SCALARS:
-                attributes[name] = [
-                    _hash_contents(item) if argument_changes.is_array(item) else fingerprint(item)
-                ]
-        return attributes
+    def read_attributes(self, value: object, instances: list[Any] | None = None) -> dict[str, Any]:
+        attributes = super().read_attributes(value, instances)
+        return {
+            name: [_hash_contents(one)] if contents.is_array(one) else one for name, one in attributes.items()
+        }
 
     def holds_only_data(self, value: object) -> bool:
-        return argument_changes.is_python_object(value) and _hash_contents(value) != NOT_DATA
+        return contents.is_python_object(value) and _hash_contents(value) != NOT_DATA
 
     def compute_hashes(self) -> dict[str, str]:
         hashes = super().compute_hashes()
@@ -57,30 +53,30 @@ def _hash_contents(value: object) -> str:
 
 def _read_contents(value: Any, parents: tuple[int, ...]) -> object:
     """Convert a value to plain data. Raise ``TypeError`` if it holds a cycle, or a client's lock or function."""
-    if type(value) in argument_changes.SCALARS:
+    if type(value) in contents.SCALARS:
         return value
     if id(value) in parents or type(value) in context_types or is_file(value):
         raise TypeError
     parents = (*parents, id(value))
     if django_values.is_known(value):
         return hash_objects([value], [], django_values)
-    if argument_changes.is_array(value):
+    if contents.is_array(value):
         array = value.__array__()
         # Iterating over a DataFrame yields its column names, which the array lacks.
         return list(map(fingerprint, [array.shape, list(value), *array.ravel().tolist()]))
-    items = argument_changes.read_items(value)
+    items = contents.read_items(value)
     if items is not None:
-        contents = {key: _read_contents(item, parents) for key, item in items.items()}
-        return set(map(fingerprint, contents.values())) if isinstance(value, set | frozenset) else contents
+        parts = {key: _read_contents(item, parents) for key, item in items.items()}
+        return set(map(fingerprint, parts.values())) if isinstance(value, set | frozenset) else parts
     if fingerprint(value) != NOT_DATA:
         return value
-    attributes = argument_changes.read_attributes(value)
-    if not (attributes and argument_changes.is_python_object(value)):
+    attributes = contents.read_attributes(value)
+    if not (attributes and contents.is_python_object(value)):
         raise TypeError
     # Private attributes show whether this is a client, but may be caches and so are not compared.
-    contents = {name: _read_contents(item, parents) for name, item in attributes.items()}
+    parts = {name: _read_contents(item, parents) for name, item in attributes.items()}
     return {
         name: item
-        for name, item in contents.items()
-        if not name.startswith("_") and not argument_changes.is_lazy_attribute(value, name)
+        for name, item in parts.items()
+        if not name.startswith("_") and not contents.is_lazy_attribute(value, name)
     }

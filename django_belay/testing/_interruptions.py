@@ -75,9 +75,9 @@ class Interruptions:
     def warn(self, text: str) -> None:
         show_warning(text)
 
-    def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
+    def is_read_later(self, part: object, *, is_returned: bool) -> bool:
         callers = _list_project_frames(require_job_run())
-        return any(reads_later(caller, part, attributes, is_returned=is_returned) for caller in callers)
+        return any(reads_later(caller, part, is_returned=is_returned) for caller in callers)
 
     def run(self, job_id: int, execute: Callable[[], bool]) -> None:
         """Call ``execute`` until it returns true, because it has stored an outcome, or is not interrupted."""

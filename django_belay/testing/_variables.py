@@ -5,12 +5,12 @@ from __future__ import annotations
 import dis
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from django_belay.engine.durable.arguments.argument_changes import list_parts, read_attributes
+from django_belay.engine.durable.arguments.contents import list_parts, read_attributes
 from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
 
 _LENGTH = "__len__"
@@ -108,11 +108,10 @@ def _hide_generated_keys(value: object) -> str:
     return text
 
 
-def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is_returned: bool) -> bool:
-    """Return whether the rest of a function reads an object that a step has changed.
+def reads_later(caller: FrameType, part: object, *, is_returned: bool) -> bool:
+    """Return whether the rest of a function reads a container that a step has changed.
 
     Args:
-        changed: The attributes that the step has set, or none if it has changed a container.
         is_returned: Whether the step returned the object. Its result may then replace the object wherever that
             is held, as in ``self.state = enrich(self.state)``.
     """
@@ -122,13 +121,12 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
         read = _find_reachable_reads(caller, name) if value is part else later.get(name)
         if not read:
             continue
+        if value is part:
+            return True
         attributes = read_attributes(value)
         if read <= {"pk", *attributes}:  # The function does nothing else with the variable.
             attributes = {key: item for key, item in attributes.items() if key in read}
-        if value is part:
-            if not changed or not attributes.keys().isdisjoint(changed):
-                return True
-        elif not is_returned and read != {_LENGTH} and _holds(attributes or value, part):
+        if not is_returned and read != {_LENGTH} and _holds(attributes or value, part):
             return True
     return False
 

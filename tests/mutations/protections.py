@@ -995,8 +995,8 @@ PROTECTIONS: Final = (
     Protection(
         "a replay repeats a step's changes to a list",
         "engine/durable/step_calls/argument_watch.py",
-        "return Patcher(self.objects, job_changes, self._began_at).apply(patches)",
-        "return None",
+        "failed = patcher.apply(patches)",
+        "failed = None",
         "tests/integration/api/test_repeated_changes.py::test_every_run_sees_the_change[append-step]",
     ),
     Protection(
@@ -1022,7 +1022,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "looking for changes does not read a step's key",
-        "engine/durable/arguments/argument_changes.py",
+        "engine/durable/arguments/contents.py",
         " and type(item) is not StepInfo",
         "",
         "tests/behaviour/engine/test_key_records.py::test_key_can_be_read_after_the_run_without_a_write",

@@ -56,7 +56,6 @@ INTROSPECTING_MODULES = {
     "engine/durable/cleanup/stack.py",
     "engine/durable/concurrency/dependencies.py",
     "engine/durable/tasks.py",
-    "engine/durable/arguments/hidden_state.py",
     "engine/durable/arguments/streams.py",
     "engine/endings/finishing.py",
     "engine/durable/calls/legacy.py",

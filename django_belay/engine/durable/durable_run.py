@@ -376,6 +376,8 @@ class DurableRun:
             self.run.running_steps[sequence.path] = None
             token = sequence.enter()
             try:
+                if calls.shared.pending:
+                    calls.shared.check_before_work(calls)
                 yield
             finally:
                 current_sequence.reset(token)

@@ -67,6 +67,8 @@ def record(
         calls.steps.blocks.record_ended(calls.steps, all_threads=True)
         if error is None or isinstance(error, SimulatedCrash):
             calls.deferred.record_caught()
+        if calls.shared.pending and not run.is_interrupted:
+            calls.shared.end(calls, error)
         if not (run.is_interrupted or isinstance(error, SimulatedCrash)):
             if calls.repeats:
                 calls.repeats.check(calls)

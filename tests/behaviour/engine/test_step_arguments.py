@@ -202,7 +202,7 @@ def test_two_tries_of_a_transaction_may_differ_in_their_details():
     assert [is_same_work({"value": examine(to, 2)}, recorded) for to in "ab"] == [True, False]
 
 
-def test_worker_does_not_read_what_an_object_holds(driver):
+def test_worker_does_not_read_a_long_list_that_an_object_holds(driver):
     reads = []
 
     class Table(list):
@@ -215,7 +215,7 @@ def test_worker_does_not_read_what_an_object_holds(driver):
         def handle(self):
             pass
 
-    driver.deploy(lambda: [Importer(Table("a")).handle(), use(Plain(Table("a")))]).finish()
+    driver.deploy(lambda: [Importer(Table("a" * 201)).handle(), use(Plain(Table("a" * 201)))]).finish()
     assert reads == []
 
 

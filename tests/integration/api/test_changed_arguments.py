@@ -1,5 +1,8 @@
 """A change that a replay doesn't repeat is reported only if that matters: cheaply by a worker, thoroughly by a test."""
 
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -8,11 +11,14 @@ import pytest
 import requests
 from django.contrib.auth.models import Group, Permission
 from django.contrib.contenttypes.models import ContentType
+from django.core.mail import EmailMessage
 
 from django_belay import step
+from django_belay.db import storage_for_client
 from django_belay.exceptions import StepMismatch
-from django_belay.testing import drain
+from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
+from tests.integration.api.new_instances_helpers import read_history
 from tests.integration.api.programs import deploy, do, done, finish, freezes, last_error, start
 from tests.project_kind import User
 
@@ -69,6 +75,14 @@ class Importer:
 
     @step
     def reject(self):
+        self.errors.append("no price")
+
+    @step
+    async def wait(self, seconds):
+        await asyncio.sleep(seconds)
+
+    @step
+    async def areject(self):
         self.errors.append("no price")
 
     @step
@@ -188,7 +202,7 @@ def instance_that_was_not_inserted(ctx):
 
 
 def clients_that_keep_a_token(ctx):
-    client, service = Importer({"log": print}), Importer(Importer())
+    client, service = Importer({"log": print}), Importer(Importer(threading.Lock()))
     use(client, lambda client: setattr(client, "token", "a"))
     use(service, lambda service: setattr(service.count, "token", "a"))
     ctx.sleep("pause", 1)
@@ -202,14 +216,51 @@ def caches_and_clients(ctx):
         ctx.sleep("pause", 1)
 
 
+def email_that_keeps_its_connection(ctx):
+    ctx.step("send", EmailMessage(to=["ann@example.org"]).send)
+    ctx.sleep("pause", 1)
+
+
+def fields_that_are_saved_or_loaded(ctx):
+    group = Group.objects.get_or_create()[0]
+    ctx.step("save", lambda: [setattr(group, "name", "a"), group.save()][1])
+    ctx.step("update", lambda: [Group.objects.update(name="b"), group.refresh_from_db()][1])
+    use(group, lambda group: [setattr(group, "name", "c"), Group.objects.bulk_update([group], ["name"])])
+    ctx.sleep("pause", 1)
+
+
+async def results_that_the_job_collects(ctx):
+    importer = Importer()
+
+    async def collect(seconds):
+        importer.errors.append(await importer.wait(seconds))
+
+    await asyncio.gather(collect(0), collect(0.02))
+    await ctx.sleep("pause", 1)
+
+
+async def findings_that_the_job_completes(ctx):
+    @step
+    async def check(number, problems):
+        problems.append(number)
+
+    problems = []
+    await asyncio.gather(check(1, problems), check(2, problems))
+    problems.append("done")
+    await ctx.sleep("pause", 1)
+
+
 @each(
+    email_that_keeps_its_connection,
+    fields_that_are_saved_or_loaded,
+    results_that_the_job_collects,
+    findings_that_the_job_completes,
     returned_state,
     returned_list_of_objects,
     returned_state_that_a_handler_reads,
     rows_that_are_not_read_again,
     rows_that_only_another_branch_reads,
     row_that_a_handler_logs,
-    field_that_is_not_read_again,
     inserted_instances_that_are_not_needed,
     inserted_instance_that_gets_its_key,
     inserted_instance_that_is_loaded,
@@ -220,6 +271,7 @@ def caches_and_clients(ctx):
     caches_and_clients,
 )
 @pytest.mark.parametrize("interrupt", [False, True])
+@pytest.mark.filterwarnings("ignore:.*settings.MAILERS")  # Django 5.2 has no such setting.
 def test_harmless_change_is_not_reported(function, interrupt):
     assert finish(deploy(function).enqueue(), interrupt=interrupt, raise_failures=True) == "succeeded"
 
@@ -266,7 +318,14 @@ def first_of_several_rows(ctx):
     use(rows[0])
 
 
-FOUND_BY_A_WORKER = first_of_several_rows, counter, field_for_a_later_step, ignored_result, partial_save
+FOUND_BY_A_WORKER = (
+    first_of_several_rows,
+    counter,
+    field_for_a_later_step,
+    field_that_is_not_read_again,
+    ignored_result,
+    partial_save,
+)
 
 
 @each(*FOUND_BY_A_WORKER)
@@ -314,8 +373,63 @@ def object_with_other_data():
     use(Importer(len(done)), done.append)
 
 
+def list_in_a_closure(ctx):
+    bounced = []
+    ctx.step("send", lambda: bounced.append("bob"))
+
+
+def list_in_a_plain_object():
+    use(Importer(), lambda importer: importer.errors.append("no price"))
+
+
+def item_of_a_long_list():
+    use(Importer([0] * 1000), lambda importer: importer.count.__setitem__(0, 1))
+
+
+async def list_on_self_in_tasks():
+    importer = Importer()
+    await asyncio.gather(importer.areject(), importer.areject())
+
+
+def list_on_self_in_threads():
+    importer = Importer()
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(lambda _: importer.reject(), "ab"))
+
+
+async def counter_of_another_task():
+    @step
+    async def fetch(state):
+        await has_counted.wait()
+
+    async def count():
+        await asyncio.sleep(0.05)
+        state["pages"] += 1
+        has_counted.set()
+
+    state, has_counted = {"pages": 0}, asyncio.Event()
+    await asyncio.gather(fetch(state), count())
+
+
+def rows_on_self():
+    class Invoice(Importer):
+        @step
+        def send(self):
+            Group.objects.create(name=self.count)
+
+    for number in range(Group.objects.count(), 2):
+        Invoice(number).send()
+
+
 @each(
     *FOUND_BY_A_WORKER,
+    list_in_a_closure,
+    list_in_a_plain_object,
+    item_of_a_long_list,
+    list_on_self_in_tasks,
+    list_on_self_in_threads,
+    counter_of_another_task,
+    rows_on_self,
     draft_that_the_job_reads,
     rows_that_the_job_reads,
     ignored_result_that_the_job_reads,
@@ -326,7 +440,7 @@ def object_with_other_data():
 )
 def test_interruptions_find_a_lost_change(function):
     deploy(function).enqueue()
-    with pytest.raises(StepMismatch, match=r"changed its argument|different data"):
+    with pytest.raises(StepMismatch, match=r"does not repeat|different data|shared with other tasks"):
         drain(interrupt=True, with_scheduled=True)
 
 
@@ -378,3 +492,11 @@ def test_interruptions_find_a_changed_data_frame():
     assert finish(job.enqueue(is_changed=False), interrupt=True) == "succeeded"
     with pytest.raises(StepMismatch, match="changed its argument"):
         finish(job.enqueue(is_changed=True), interrupt=True)
+
+
+def test_hash_of_an_encrypted_jobs_shared_data_is_encrypted():
+    with override_belay(ENCRYPTION_KEYS=[b"k" * 32]):
+        handle = start(findings_that_the_job_completes, encrypted=True)
+        assert "$data:1" in [one.name for one in storage_for_client().storage.get_steps(handle.id)]
+        assert b"hashes" not in read_history(handle)
+        assert finish(handle) == "succeeded"

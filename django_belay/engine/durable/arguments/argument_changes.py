@@ -1,19 +1,18 @@
 """Find what the fingerprint of a step's argument leaves out, and what the step does to the argument.
 
-This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of any
-other object, it sees the attributes but not what they hold. ``drain(interrupt=True)`` looks further, in a subclass.
+This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of ``self``,
+a plain object or a closure, it sees an outline of each public attribute or variable. ``drain(interrupt=True)`` looks further, in a subclass.
 
 An ``Argument`` is created before the step's function runs, and serves two purposes:
 
 - Its ``hashes`` describe the objects that the fingerprint cannot, such as querysets, emails and unsaved instances.
   They are stored with the call, and a later run compares them with its own.
 - After the function has run, ``find_effects()`` reports what it changed. That is stored too. A replay skips the function,
-  so it uses ``find_lost_change()`` to tell which change the argument now lacks.
+  so it uses ``iter_sets()`` to tell which changes the argument now lacks.
 
 For example, ``discount(order)`` sets ``order.total`` without saving it. The instance is the argument's first ``watched``
-object, so the stored effects are ``{"set": [0, ["total"], ...]}``. In a replay, ``find_lost_change()`` returns the
-instance, and ``argument_checks.py`` reports it if a later step is about to run with it. Most changes to ``containers``
-are not effects, because ``container_changes.py`` repeats them.
+object, so the stored effects are ``{"sets": [[0, ["total"], ...]]}``. If a replay finds the former total,
+``argument_checks.py`` freezes the job. Most changes to ``containers`` are not effects, because ``container_changes.py`` repeats them.
 
 An argument has no ``hashes`` if an earlier step may have changed one of the objects that they describe. A run that
 replays that step has the unchanged object, so comparing them would report a correct job. ``_changed_by_steps`` and
@@ -22,34 +21,44 @@ replays that step has the unchanged object, so comparing them would report a cor
 
 from __future__ import annotations
 
-import dataclasses
-import inspect
-from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from datetime import time, timedelta
-from decimal import Decimal
-from enum import Enum
-from pathlib import PurePath
-from types import SimpleNamespace
+from itertools import islice
 from typing import Any, NamedTuple
-from uuid import UUID
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from django_belay.engine.caller.sequences import StepInfo
-from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
+from django_belay.engine.durable.arguments.contents import (
+    FUNCTION_TYPES,
+    JSON_SCALARS,
+    MAX_ITEMS,
+    SCALARS,
+    holds_only_data,
+    is_inert,
+    is_lazy_attribute,
+    is_plain_object,
+    is_python_object,
+    list_parts,
+    outline,
+    read_attributes,
+    read_items,
+    read_public,
+    read_state,
+)
+from django_belay.engine.durable.arguments.fingerprints import (
+    NOT_DATA,
+    UNKNOWN,
+    context_types,
+    fingerprint,
+    is_model,
+)
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import Stream, find_streams
 from django_belay.engine.hooks import DjangoValues
-from django_belay.utils.boundary import Real
 
-#: The common types that a fingerprint describes fully and that a step cannot change.
-SCALARS = frozenset(
-    [str, int, float, bool, bytes, Decimal, UUID, Real.date, Real.datetime, time, timedelta, type(None)]
-)
-JSON_SCALARS = (str, int, float, bool, type(None))
-_COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
-_DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)
+#: Starts the name of the hash of an attribute of ``self``.
+ATTRIBUTE = "attribute-1:"
+#: The number of changed attributes that a record names for one argument.
+_MAX_SETS = 10
 
 # The hashed objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed_by_steps: WeakValueDictionary[int, object] = WeakValueDictionary()
@@ -67,24 +76,34 @@ class Snapshot(NamedTuple):
     contents: dict[Any, Any]
 
 
+class _Outline(list[Any]):
+    """The outline of an attribute. Unlike other values, two of these can safely be compared with ``==``."""
+
+
 class Argument:
     """An argument at the time of the call.
 
     Attributes:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
-        watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
+        watched: The objects whose attributes the step may set: ``self``, saved instances, plain objects and closures.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
         instances: The model instances in the argument, including those of watched objects and of model forms.
         restored_fields: The fields that a replay restores, by the ID of their instance. See ``new_instances.py``.
         keyless: The model instances that have no primary key, although they are not new.
         hashes: The hashes to store with the call, by name.
+        attribute_hashes: Those of the public data of ``self``, if ``hash_attributes()`` was called.
         streams: The files and iterators that the step can use through the argument.
     """
+
+    room = MAX_ITEMS
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
         self.value = value
         self.django = django
-        self._is_self = is_self
+        self._selves = {id(value)} if is_self else set()
+        self._watched_ids: set[int] = set()
+        self._held: list[Any] = []
+        self.attribute_hashes: dict[str, str] = {}
         self.containers: list[Snapshot] = []
         self.watched: list[Snapshot] = []
         self.hashed: list[object] = []
@@ -94,8 +113,10 @@ class Argument:
         self.streams: list[Stream] = []
         with suppress(Exception):  # An argument that is too deep or unreadable is only partly checked.
             if is_self and not is_model(value):
-                self._watch(value)
+                self._watch_object(value)
             self._visit(value, ())
+            for instance in list(self._held):
+                self._watch(instance)
         self._new = [one for one in self._unsaved if one.pk is None and one._state.adding]
         self.keyless = [one for one in self._unsaved if not one._state.adding]
         self.update_hashes()
@@ -105,6 +126,14 @@ class Argument:
         was_passed = any(hasattr(instance._state, _PASSED_TO_STEP) for instance in self._unsaved)
         was_changed = any(id(item) in _changed_by_steps for item in self.hashed)
         self.hashes = {} if was_passed or was_changed else self._hashes_before
+
+    def hash_attributes(self) -> None:
+        """Hash each attribute by itself, so that a release can add or remove one."""
+        with suppress(Exception):
+            for name, item in read_public(self.value).items():
+                # The fingerprint has the instances, once their generated keys have been restored.
+                if not is_model(item) and (data := outline(item)) is not UNKNOWN:
+                    self.attribute_hashes[ATTRIBUTE + name] = fingerprint(data)
 
     def _visit(self, value: Any, parents: tuple[int, ...]) -> None:
         if self.django.is_unsaved(value):
@@ -128,9 +157,11 @@ class Argument:
     def visit_object(self, value: Any) -> None:
         """Look at a part of the argument that is not plain data."""
         if is_model(value):
-            _saved[value._state] = {}
             self.instances.append(value)
             self._watch(value)
+            return
+        if type(value) in FUNCTION_TYPES:
+            self._watch_function(value)
             return
         instance = self.django.get_form_instance(value)
         if is_model(instance):
@@ -139,18 +170,51 @@ class Argument:
         if streams:
             self.streams += streams
         elif self.holds_only_data(value) and not is_hashed(value, self.django):
+            self._watch_object(value)
+        elif is_plain_object(value):
             self._watch(value)
 
-    def _watch(self, value: object) -> None:
-        self.watched.append(Snapshot(value, self.read_attributes(value)))
-        if not is_model(value):
-            self.instances += filter(is_model, read_attributes(value).values())
+    def _watch_object(self, value: object) -> None:
+        self._watch(value)
+        self.instances += filter(is_model, read_attributes(value).values())
+
+    def _watch_function(self, function: object) -> None:
+        """Watch the variables of a function, and of the functions among them."""
+        if id(function) in self._watched_ids:
+            return
+        variables = read_state(function)
+        if variables:
+            self._watch(function)
+        for name, item in variables.items():
+            if type(item) in SCALARS:
+                continue
+            if type(item) in FUNCTION_TYPES:
+                self._watch_function(item)
+            elif name == "self" and not is_model(item):
+                self._selves.add(id(item))
+                self._watch(item)
+
+    def _watch(self, value: Any) -> None:
+        if id(value) not in self._watched_ids:
+            self._watched_ids.add(id(value))
+            if is_model(value):
+                _saved[value._state] = {}
+            self.watched.append(Snapshot(value, self.read_attributes(value, self._held)))
 
     def read_items(self, value: Any) -> dict[Any, Any] | None:
         return read_items(value)
 
-    def read_attributes(self, value: object) -> dict[str, Any]:
-        return read_attributes(value)
+    def read_attributes(self, value: object, instances: list[Any] | None = None) -> dict[str, Any]:
+        """Return the attributes of a watched object, with an outline in place of each public one that holds data."""
+        attributes = read_state(value)
+        for name, item in attributes.items():
+            if type(item) not in SCALARS and _is_public(name) and id(item) not in self._selves:
+                with suppress(Exception):  # It is unreadable, or another thread is changing it.
+                    data = outline(item, self.room, instances)
+                    # A model instance is watched by itself, and a replay may restore its key.
+                    if data is not UNKNOWN and not is_model(item):
+                        attributes[name] = _Outline([data])
+        return attributes
 
     def holds_only_data(self, value: object) -> bool:
         return holds_only_data(value)
@@ -172,8 +236,7 @@ class Argument:
         The result is stored. Each of its keys is present only if it applies:
 
         - ``container``: the index of the first of ``containers`` that has changed, unless its ID is in ``repeated``.
-        - ``set``: the index of the first of ``watched`` that has new data, those attributes, and a hash of their
-          former values.
+        - ``sets``: for each change to ``watched``, the object's index, the attributes and a hash of their former values.
         - ``returned``: the step has made one of those changes and returned the argument.
         - ``inserted_all_but``: the indexes of the new instances that still have no primary key.
         - ``streams``: the use of each of ``streams``.
@@ -183,11 +246,8 @@ class Argument:
         index = self._find_changed_container(repeated)
         if index is not None:
             effects["container"] = index
-        for index, (item, before) in enumerate(self.watched):
-            names = self._list_set_attributes(item, before)
-            if names:
-                effects["set"] = [index, names, _hash_attributes(before, names)]
-                break
+        if sets := list(islice(self._iter_sets(), _MAX_SETS)):
+            effects["sets"] = sets
         if effects and result is self.value:
             effects["returned"] = True
         # A step usually inserts the whole batch, so store the indexes of the instances that it did not insert.
@@ -198,6 +258,13 @@ class Argument:
         if any(uses):
             effects["streams"] = uses
         return effects
+
+    def _iter_sets(self) -> Iterator[list[Any]]:
+        for index, (item, before) in enumerate(self.watched):
+            if changed := self._list_set_attributes(item, before):
+                # If a row has any new value, the step has refreshed the instance, or its change has been saved since.
+                for names in [changed] if is_model(item) else [[name] for name in changed]:
+                    yield [index, names, _hash_attributes(before, names)]
 
     def _stop_comparing_changed(self) -> None:
         """Keep the arguments of later steps from hashing the objects that this step may have changed."""
@@ -220,33 +287,35 @@ class Argument:
             return []
         saved = _saved.get(value._state, {}) if is_model(value) else {}
         restored = self.restored_fields.get(id(value), ())
-        names = []
-        for name, item in self.read_attributes(value).items():
-            is_public = type(name) is str and not name.startswith("_")
-            if _is_same(item, before.get(name)) or not is_public or name in restored:
+        names, now = [], self.read_attributes(value)
+        for name in now if is_model(value) else now | before:  # Deleting a field only defers it.
+            if not _is_public(name) or _is_same(now.get(name), before.get(name)) or name in restored:
                 continue
-            new_fingerprint = fingerprint(vars(value).get(name))
+            item = read_state(value).get(name)
             # A replay does without these changes: it can load the value again, or the value is not data.
             is_lazily_loaded = name not in before and is_lazy_attribute(value, name)
-            is_saved = new_fingerprint == saved.get(name)
-            is_client_or_file = new_fingerprint == NOT_DATA and type(before.get(name)) in SCALARS
+            is_saved = name in saved and fingerprint(item) == saved[name]
+            may_be_client = type(before.get(name)) in SCALARS or is_python_object(item)
+            is_data = type(now.get(name)) is _Outline
+            is_client_or_file = may_be_client and not is_data and fingerprint(item) == NOT_DATA
             if not (is_lazily_loaded or is_saved or is_client_or_file):
                 names.append(name)
         return names
 
-    def find_lost_change(self, effects: Mapping[str, Any]) -> tuple[object, list[str]] | None:
-        """Return the part that lacks a change which the recorded step made, and the attributes that it set."""
-        match effects.get("set"):
-            case [index, names, before] if index < len(self.watched):
+    def iter_sets(self, effects: Mapping[str, Any]) -> Iterator[tuple[object, list[str], bool]]:
+        """Yield each object and attributes that a step has changed, and whether these have their former values."""
+        is_old = "set" in effects  # Releases up to 2.0 stored one change, and hashed the values themselves.
+        for index, names, before in [effects["set"]] if is_old else effects.get("sets", ()):
+            if index < len(self.watched):
                 item = self.watched[index].value
-                attributes = self.read_attributes(item)  # The replay may have restored them since the call.
-                if _hash_attributes(attributes, names) == before and not self._is_client(item):
-                    return item, names
+                attributes = read_state(item) if is_old else self.read_attributes(item)
+                yield item, names, _hash_attributes(attributes, names) == before
+
+    def find_lost_container(self, effects: Mapping[str, Any]) -> object:
+        """Return the container that lacks a change which the recorded step made, if any."""
         # Earlier releases recorded that a container had changed, but not which.
         index = 0 if "changed" in effects else effects.get("container")
-        if index is not None and index < len(self.containers):
-            return self.containers[index].value, []
-        return None
+        return self.containers[index].value if index is not None and index < len(self.containers) else None
 
     def list_lost_inserts(self, effects: Mapping[str, Any]) -> list[object]:
         """Return the instances that lack the primary key which the recorded step gave them."""
@@ -255,37 +324,19 @@ class Argument:
         still_new = set(effects["inserted_all_but"])
         return [one for index, one in enumerate(self._new) if index not in still_new and one.pk is None]
 
-    def _is_client(self, value: object) -> bool:
-        """Return whether an object is a client, because it holds more than data. This is slow, so call it last."""
-        if self._is_self or is_model(value):
+    def is_client(self, value: object, names: Collection[str]) -> bool:
+        """Return whether some attributes belong to an object that holds more than data. This is slow."""
+        if id(value) in self._selves or is_model(value):
             return False
-        parts = list_parts(read_attributes(value))
-        return not all(_has_data_type(part) or holds_only_data(part) for part in parts)
+        state = read_state(value)
+        if type(value) in FUNCTION_TYPES:
+            variables = (state.get(name) for name in names)
+            return all(is_plain_object(one) and self.is_client(one, ()) for one in variables)
+        return not all(map(is_inert, list_parts(state)))
 
 
-def holds_only_data(value: object) -> bool:
-    """Return whether every attribute has a data type, unlike a client's lock, session or function."""
-    return is_python_object(value) and all(map(_has_data_type, read_attributes(value).values()))
-
-
-def _has_data_type(value: object) -> bool:
-    return issubclass(type(value), _DATA_TYPES) or is_model(value) or _list_fields(type(value)) is not None
-
-
-def list_parts(value: object) -> list[object]:
-    """Return a value and everything that its plain data holds, except for scalars."""
-    pending, parts = [value], {}
-    for item in pending:
-        # A StepInfo holds only scalars, and reading its key would record that the step has used it.
-        if type(item) not in SCALARS and type(item) is not StepInfo and id(item) not in parts:
-            parts[id(item)] = item
-            pending += (read_items(item) or {}).values()
-    return list(parts.values())
-
-
-def is_array(value: object) -> bool:
-    """Return whether a value follows NumPy's array protocol, as a DataFrame does."""
-    return hasattr(type(value), "__array__") and hasattr(type(value), "__len__")
+def _is_public(name: object) -> bool:
+    return type(name) is str and not name.startswith("_")
 
 
 def note_save(instance: Any, fields: Collection[str] | None) -> None:
@@ -296,42 +347,6 @@ def note_save(instance: Any, fields: Collection[str] | None) -> None:
     for name, item in read_attributes(instance).items():
         if fields is None or name in fields or name.removesuffix("_id") in fields:
             saved[name] = fingerprint(item)
-
-
-def read_items(value: Any) -> dict[Any, Any] | None:
-    """Return a shallow copy of the contents of a collection, dataclass or Pydantic model."""
-    cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
-    if issubclass(cls, dict):
-        return dict(dict.items(value))
-    if issubclass(cls, _COLLECTIONS):
-        return dict(enumerate(list(value)))
-    names = _list_fields(cls)
-    if names is None:
-        return None
-    return {name: getattr(value, name, None) for name in names if not name.startswith("_")}
-
-
-def _list_fields(cls: Any) -> list[str] | None:
-    if dataclasses.is_dataclass(cls):
-        return [field.name for field in dataclasses.fields(cls) if field.compare]
-    fields = getattr(cls, "model_fields", None)
-    return list(fields) if isinstance(fields, dict) else None
-
-
-def read_attributes(value: object) -> dict[str, Any]:
-    """Return a shallow copy of an object's attributes."""
-    return dict(vars(value)) if type(value).__dictoffset__ else {}
-
-
-def is_python_object(value: object) -> bool:
-    """Return whether a value keeps its state in attributes that a class written in Python has set."""
-    cls = type(value)
-    return cls is SimpleNamespace or (inspect.isfunction(cls.__init__) and not issubclass(cls, _DATA_TYPES))
-
-
-def is_lazy_attribute(value: object, name: str) -> bool:
-    """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
-    return hasattr(getattr(type(value), name, None), "__get__")
 
 
 def is_same_item(first: Any, second: Any) -> bool:
@@ -346,6 +361,8 @@ def is_same_item(first: Any, second: Any) -> bool:
 
 
 def _is_same(first: object, second: object) -> bool:
+    if type(first) is type(second) is _Outline and first == second:
+        return True
     return first is second or fingerprint(first) == fingerprint(second)
 
 

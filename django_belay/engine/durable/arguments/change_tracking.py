@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, TypeAlias
 
-from django_belay.engine.durable.arguments.argument_changes import is_python_object, read_attributes
+from django_belay.engine.durable.arguments.contents import is_python_object, read_attributes
 from django_belay.engine.durable.arguments.fingerprints import describe, is_model
 from django_belay.engine.durable.arguments.model_fields import get_names
 from django_belay.engine.hooks import DjangoValues

@@ -22,16 +22,9 @@ from typing import Any, Final
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.lazy import is_lazy
-from django_belay.engine.durable.arguments.argument_changes import (
-    JSON_SCALARS,
-    SCALARS,
-    Argument,
-    Snapshot,
-    is_array,
-    is_same_item,
-    read_items,
-)
-from django_belay.engine.durable.arguments.fingerprints import fingerprint
+from django_belay.engine.durable.arguments.argument_changes import Argument, Snapshot, is_same_item
+from django_belay.engine.durable.arguments.contents import JSON_SCALARS, SCALARS, is_array, read_items
+from django_belay.engine.durable.arguments.fingerprints import fingerprint, is_read_only_mapping
 from django_belay.engine.durable.arguments.job_changes import JobChanges
 from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.records.value_types import describe_types, restore_types
@@ -45,7 +38,7 @@ class Unrepeatable(Exception):
 
 def _get_kind(container: object) -> str:
     cls = type(container)
-    if issubclass(cls, dict):
+    if issubclass(cls, dict) or is_read_only_mapping(container):
         return "dict"
     if issubclass(cls, set | frozenset):
         return "set"
@@ -62,6 +55,10 @@ def _count_common(first: list[Any], second: list[Any]) -> int:
     return next((index for index, pair in pairs if not is_same_item(*pair)), min(len(first), len(second)))
 
 
+def _differs(before: dict[Any, Any], now: dict[Any, Any]) -> bool:
+    return list(now) != list(before) or not all(map(is_same_item, now.values(), before.values(), strict=True))
+
+
 def _has_change(now: list[Any], before: list[Any], after: list[Any]) -> bool:
     """Return whether a patch adds or removes items, and other code has done all of that to the list already."""
     has, had, gets = (Counter(map(fingerprint, items)) for items in (now, before, after))
@@ -72,6 +69,7 @@ class Recorder:
     """Builds the patches of a call whose function has ended.
 
     Attributes:
+        changed: The container of each patch.
         covered: The IDs of the containers that are unchanged or have a patch.
         lost: The parameter and the container of each change that can't be stored.
     """
@@ -80,13 +78,13 @@ class Recorder:
         self._arguments, self._snapshots = arguments, _index_snapshots(arguments)
         self._made: dict[int, int] = {}  # The number of each new container, which two items may share.
         self.patches: list[JSON] = []
+        self.changed: list[object] = []
         self.covered: set[int] = set()
         self.lost: list[tuple[str, object]] = []
         for key, snapshot in self._snapshots.items():
             now, before = read_items(snapshot.value) or {}, snapshot.contents
-            if list(now) != list(before) or not all(
-                map(is_same_item, now.values(), before.values(), strict=False)
-            ):
+            # The step can't have changed a proxy through this argument.
+            if _differs(before, now) and not is_read_only_mapping(snapshot.value):
                 made = len(self._made)
                 try:
                     patch = [
@@ -101,6 +99,7 @@ class Recorder:
                     continue
                 max_bytes -= len(data)
                 self.patches.append(patch)
+                self.changed.append(snapshot.value)
             self.covered.add(key)
 
     @cached_property
@@ -172,7 +171,11 @@ class Recorder:
 
 
 class Patcher:
-    """Applies the patches of a call that is replayed."""
+    """Applies the patches of a call that is replayed.
+
+    Attributes:
+        patched: By the index of each patch, its container, and whether the patch made a difference.
+    """
 
     def __init__(
         self, arguments: Mapping[str, Argument], job_changes: JobChanges | None, began_at: int
@@ -180,17 +183,20 @@ class Patcher:
         self._arguments, self._snapshots = arguments, _index_snapshots(arguments)
         self._job_changes, self._began_at = job_changes, began_at
         self._made: list[object] = []
+        self.patched: dict[int, tuple[object, bool]] = {}
         self._keys: dict[int, dict[str, list[object]]] = {}
 
     def apply(self, patches: list[JSON]) -> str | None:
         """Make the changes. If one doesn't fit the arguments, return its parameter."""
-        for path, kind, *patch in patches:
+        for index, (path, kind, *patch) in enumerate(patches):
             try:
                 if path[0] in self._arguments:  # Otherwise the step now ignores it.
                     snapshot = self._snapshots[id(self._find(path))]
                     if _get_kind(snapshot.value) != kind:
                         raise Unrepeatable
+                    before = read_items(snapshot.value) or {}
                     self._patchers[kind](self, snapshot, *patch)
+                    self.patched[index] = snapshot.value, _differs(before, read_items(snapshot.value) or {})
                     if self._job_changes:
                         self._job_changes.note_patched(snapshot.value)
             except Exception:

@@ -5,6 +5,7 @@ Fingerprints are stored in step histories. Changing the result for any value bre
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, time, timedelta
@@ -12,11 +13,15 @@ from decimal import MAX_PREC, Context, Decimal
 from enum import Enum
 from hashlib import sha256
 from pathlib import PurePath
+from types import MappingProxyType
 from typing import Any
 from uuid import UUID
 
-_UNKNOWN = "?"
+from django_belay.engine.durable.arguments.legacy.fingerprints import ignores_read_only_mappings
+
+UNKNOWN = "?"
 _MAX_DEPTH = 64
+_READ_ONLY_MAPPINGS = (MappingProxyType, getattr(builtins, "frozendict", MappingProxyType))
 _EXACT = Context(prec=MAX_PREC)
 
 #: The dataclasses of other packages that describe a single run, and therefore do not count as data.
@@ -30,7 +35,7 @@ def fingerprint(value: object) -> str:
 
 def fingerprint_argument(name: str, value: object) -> str:
     """Like ``fingerprint()``, but identify a ``self`` that is not data by the IDs and models that it holds."""
-    if name == "self" and describe(value) == _UNKNOWN:
+    if name == "self" and describe(value) == UNKNOWN:
         attributes = getattr(value, "__dict__", {}).items()
         value = {
             key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or is_model(item)
@@ -42,6 +47,10 @@ def is_model(value: object) -> bool:
     cls = type(value)
     # Models have a metaclass, and looking up a missing attribute is slow.
     return type(cls) is not type and hasattr(getattr(cls, "_meta", None), "concrete_model")
+
+
+def is_read_only_mapping(value: object) -> bool:
+    return issubclass(type(value), _READ_ONLY_MAPPINGS) and not ignores_read_only_mappings()
 
 
 def describe(value: object, parents: tuple[int, ...] = ()) -> str:
@@ -57,7 +66,7 @@ def describe(value: object, parents: tuple[int, ...] = ()) -> str:
     except Exception:
         if len(parents) > 1:
             raise
-        return _UNKNOWN
+        return UNKNOWN
 
 
 def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
@@ -92,11 +101,13 @@ def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
         return f"p{value // timedelta.resolution}"
     if issubclass(cls, (UUID, PurePath)):
         return describe(str(value), parents)
+    if is_read_only_mapping(value):
+        return _describe_by_type(dict(value.items()), parents)
     if cls in context_types:
-        return _UNKNOWN
+        return UNKNOWN
     if (dataclasses.is_dataclass(cls) or hasattr(cls, "model_fields")) and not issubclass(cls, BaseException):
         return "o" + describe(dict(_significant_fields(value, parents)), parents)
-    return _UNKNOWN
+    return UNKNOWN
 
 
 def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[str, str]]:
@@ -112,7 +123,7 @@ def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[
             default = field.default
         if not name.startswith("_"):
             text = describe(getattr(value, name, default), parents)
-            if text != (_UNKNOWN if default is dataclasses.MISSING else describe(default, parents)):
+            if text != (UNKNOWN if default is dataclasses.MISSING else describe(default, parents)):
                 yield name, text
     for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
         yield name, describe(item, parents)

@@ -12,7 +12,8 @@ to the plain data and the attributes of the arguments, but a step can reach more
             self.order.total += 5
             charge(self.order)
 
-If ``charge()`` fails, ``self`` still has the same attributes, but another attempt would add the fee twice.
+If ``charge()`` fails, another attempt would add the fee twice. ``Argument`` sees that only for public data of a
+limited size.
 ``has_hidden_state()`` finds the model instance that ``self`` holds, so the retry gets a new run, in which the job
 loads the order again. The same goes for a file that the failed attempt has partly read.
 
@@ -24,26 +25,27 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from logging import Logger
-from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from django_belay.engine.durable.arguments.argument_changes import (
-    Argument,
+from django_belay._compat.cpython import read_closure
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.contents import (
+    FUNCTION_TYPES,
     holds_only_data,
     is_array,
     list_parts,
     read_attributes,
     read_items,
+    read_slots,
 )
 from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.streams import find_streams
 
 #: How many objects deep to search. The connection pool of an HTTP client, which has streams of its own, is deeper.
 _DEPTH = 2
-_FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 
 
 def has_hidden_state(
@@ -61,7 +63,7 @@ def has_hidden_state(
         for part in list_parts(argument.value):
             if _is_stream_or_array(part):
                 return True
-            belongs_to_job = is_model(part) or type(part) in _FUNCTION_TYPES or id(part) in compared_ids
+            belongs_to_job = is_model(part) or type(part) in FUNCTION_TYPES or id(part) in compared_ids
             if belongs_to_job:
                 unwatched += _list_held(part)
             else:
@@ -92,7 +94,7 @@ def _follow_functions(values: list[object]) -> list[object]:
     for value in pending:  # The list grows during the loop.
         if id(value) not in found:
             found[id(value)] = value
-            if type(value) in _FUNCTION_TYPES:
+            if type(value) in FUNCTION_TYPES:
                 pending += _list_held(value)
     return list(found.values())
 
@@ -105,11 +107,8 @@ def list_bound(value: Any) -> list[object]:
     if cls is partial:
         return [value.func, *value.args, *value.keywords.values()]
     if cls is FunctionType:
-        variables = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
-        for cell in value.__closure__ or ():
-            with suppress(ValueError):  # The variable has no value yet.
-                variables.append(cell.cell_contents)
-        return variables
+        defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
+        return [*defaults, *read_closure(value).values()]
     return []
 
 
@@ -122,24 +121,12 @@ def _list_held(value: Any) -> list[object]:
         return [value.__self__, *_list_held(value.__self__)]
     if cls in (partial, FunctionType):
         return list_bound(value)
-    attributes = read_attributes(value) | _read_slots(value)
+    attributes = read_attributes(value) | read_slots(value)
     fields = read_items(value) or {}
     if is_model(value):  # Replace its state with the related instances that it has loaded.
         state: Any = attributes.pop("_state")
         attributes |= state.fields_cache
     return [item for name, item in attributes.items() if name not in fields]
-
-
-def _read_slots(value: object) -> dict[str, object]:
-    slots = {}
-    for cls in type(value).__mro__:
-        if cls.__module__.startswith("django_belay."):  # The job's context holds the state of the run.
-            continue
-        for name, member in vars(cls).items():
-            if type(member) is MemberDescriptorType and not name.startswith("__"):
-                with suppress(AttributeError):  # The slot has no value yet.
-                    slots[name] = member.__get__(value)
-    return slots
 
 
 def _is_stream_or_array(value: object) -> bool:

@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from django_belay.engine.durable.arguments.argument_changes import Snapshot, is_same_item, read_items
+from django_belay.engine.durable.arguments.argument_changes import Snapshot, is_same_item
+from django_belay.engine.durable.arguments.contents import read_items
 
 
 @dataclass

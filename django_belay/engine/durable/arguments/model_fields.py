@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from django_belay.engine.durable.arguments.argument_changes import SCALARS
+from django_belay.engine.durable.arguments.contents import SCALARS
 from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, describe, fingerprint
 from django_belay.engine.hooks import DjangoValues
 from django_belay.records.instance_fields import OMITTED

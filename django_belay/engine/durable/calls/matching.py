@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import ContextVar
+from typing import Any
 
 from django_belay.engine.caller.current import find_caller
 from django_belay.engine.caller.sequences import CallSequence, get_sequence
@@ -16,6 +18,7 @@ from django_belay.engine.durable.calls.deferred import DeferredRecords
 from django_belay.engine.durable.calls.handlers import Entrance, HandlerMissed, Handlers
 from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.numbering import Numbering
+from django_belay.engine.durable.calls.shared_data import SharedData
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.calls.unloaded_classes import UnloadedClasses
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
@@ -103,11 +106,12 @@ class Calls:
         self.handlers = Handlers(steps, self.deferred, may_record=self.cleanup.may_stop)
         self.begun = 0
         self.repeats: path_checks.RepeatedInsert | None = None
-        self.pool_calls: set[object] = set()
+        self.pool_calls: set[Future[Any]] = set()
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.arguments = ArgumentState()
+        self.shared = SharedData(steps)
         self.unloaded = UnloadedClasses()
         self.on_return: set[Callable[[], None]] = set()
         self._keys: Keys | None = None
@@ -211,6 +215,7 @@ class Calls:
         self.effects = None
         self._stop = self._stop and LeaseLost()
         self.arguments.close()
+        self.shared.close()
 
     def durable(self, has_begun: bool = False) -> _DurableCall:
         """Return the block of a durable call in synchronous code. This calls ``begin_call()`` unless ``has_begun``."""
@@ -260,6 +265,8 @@ class Calls:
         for name in self.cleanup.find_markers(sequence, skip + 1):
             self.deferred.add_marker(name)
         self.deferred.mark_passed()
+        if self.shared.pending and not sequence.is_task:
+            self.shared.check(self)
         return sequence
 
     def check_cancel(self) -> None:

@@ -14,6 +14,7 @@ from datetime import datetime
 from time import monotonic
 from typing import Any
 
+from django_belay._compat import event_loop
 from django_belay._compat.event_loop import get_awaited
 from django_belay._compat.references import collect_garbage
 from django_belay.contract.job import Step
@@ -218,6 +219,11 @@ class JobActivity:
                     f"It parked while {subject} was still busy outside a step.",
                     "Put long work and waits for shared locks in a step, and use ctx.sleep() for long delays.",
                 )
+
+    def has_work_outside_steps(self) -> bool:
+        """Return whether a task other than the caller is busy outside a step, and not just queued for a lock."""
+        others = self.find_needed() - {*tasks.find_owners(self._calls.sequence), *self.steps.values()}
+        return any(event_loop.find_primitive(task) is None for task in others)
 
     def find_needed(self, *, with_timeouts: bool = True) -> set[Task]:
         """Return the busy tasks, other than those in the background."""

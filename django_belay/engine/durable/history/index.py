@@ -16,6 +16,7 @@ from django_belay.records.reserved import (
     ATTEMPT_STEP,
     CALLED,
     CHILDREN_WAIT,
+    DATA,
     EFFECTS,
     FAILED,
     FREE_RETRY,
@@ -31,7 +32,14 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.step_history import Header, described_steps, read_header, without_try, without_until
+from django_belay.records.step_history import (
+    VERSION,
+    Header,
+    described_steps,
+    read_header,
+    without_try,
+    without_until,
+)
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
@@ -39,6 +47,7 @@ LONG_HISTORY = 10_000
 RUN_DEPENDENT = (
     ATTEMPT_STEP,
     CHILDREN_WAIT,
+    DATA,
     DECLARED,
     EFFECTS,
     ENDED,
@@ -75,6 +84,7 @@ class History:
         unknown_calls: The ``handler_calls`` of earlier releases, which didn't tell a handler's calls from later ones.
         stored_names: The records that must be stored under another name. See ``Reopened``.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
+        oldest_version: The lowest version in any header, or else the current one.
     """
 
     def __init__(self, steps: Iterable[Step]) -> None:
@@ -95,12 +105,14 @@ class History:
         self._markers: set[str] = set()
         self.position = self._observed = 0
         self.version: int | None = None
+        self.oldest_version = VERSION
         reopened = Reopened(steps)
         self.stored_names, self.repeated = reopened.stored_names, reopened.repeated
         for step in reopened.steps:
             header = self.headers[step.name] = read_header(step)
             self._index(step, header)
             if header:
+                self.oldest_version = min(self.oldest_version, header.version)
                 # The header of a ctx.step() says nothing of the rules for the calls before it.
                 if self.version is None and (header.call or header.arguments is None):
                     self.version = header.version

@@ -1,16 +1,20 @@
 """Compare a step's arguments with its record, and report what a replay leaves undone in them.
 
 A replay returns a step's result without calling its function, so the arguments miss whatever the function did to
-them. This module has the changes that ``ArgumentWatch`` doesn't repeat. They are harmless if the job has no further use
-for the argument, so most are only noted during the replay, and reported when a step is about to run with it.
+them. This module has the changes that ``ArgumentWatch`` doesn't repeat. A lost attribute or variable is reported at once.
+The others are harmless if the job has no further use for the argument, so most are only noted during the replay, and
+reported when a step is about to run with it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
 from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.legacy import arguments as legacy
 from django_belay.engine.durable.arguments.legacy import lost_keys
@@ -22,7 +26,9 @@ from django_belay.records.step_history import Header
 
 #: A run remembers only its latest lost changes, so that replaying a long import doesn't hold all its rows.
 MAX_LOST_CHANGES = 1_000
-_DATA_HINT = "Change a copy and return it or, for a model instance, save it in the step."
+#: The parameter under which a record has the changes to the variables of the step's own function.
+CLOSURE = "(closure)"
+_DATA_HINT = "Change a copy and return it."
 
 
 def list_differences(arguments: Mapping[str, Argument], recorded: Header) -> list[tuple[str, str]]:
@@ -30,7 +36,7 @@ def list_differences(arguments: Mapping[str, Argument], recorded: Header) -> lis
     differences = []
     for parameter, argument in arguments.items():
         for name, before in (recorded.hashes or {}).get(parameter, {}).items():
-            if argument.hashes.get(name, before) != before:
+            if (argument.attribute_hashes.get(name) or argument.hashes.get(name, before)) != before:
                 differences.append((parameter, name))
         unversioned = (recorded.unversioned_hashes or {}).get(parameter)
         if unversioned and legacy.has_different_data(argument, unversioned):
@@ -52,9 +58,7 @@ def is_same_work(arguments: Mapping[str, Argument], recorded: Header) -> bool:
     return all(name.startswith(DETAILS) for _, name in list_differences(arguments, recorded))
 
 
-def replay_effects(
-    job_run: DurableRun, function: Callable[..., Any], arguments: Mapping[str, Argument], recorded: Header
-) -> None:
+def replay_effects(job_run: DurableRun, arguments: Mapping[str, Argument], recorded: Header) -> None:
     """Move a replayed call's files as its function did, and note or report what cannot be repeated."""
     for parameter, argument in arguments.items():
         effects = (recorded.effects or {}).get(parameter, {})
@@ -62,7 +66,7 @@ def replay_effects(
         inserted = argument.list_lost_inserts(effects)
         if inserted:
             lost_keys.note_replay(recorded.call, parameter, inserted)
-        _note_lost_change(job_run, function, recorded.call, parameter, argument, effects)
+        _note_lost_container(job_run, recorded.call, parameter, argument, effects)
 
 
 def _replay_stream_use(
@@ -78,31 +82,16 @@ def _replay_stream_use(
             job_run.calls.arguments.skipped_streams.add(stream, step, is_written=False)
 
 
-def _note_lost_change(
-    job_run: DurableRun,
-    function: Callable[..., Any],
-    step: str,
-    parameter: str,
-    argument: Argument,
-    effects: Mapping[str, Any],
+def _note_lost_container(
+    job_run: DurableRun, step: str, parameter: str, argument: Argument, effects: Mapping[str, Any]
 ) -> None:
-    """Report a change that the argument lacks, or remember it in case a later step gets the same object."""
-    lost = argument.find_lost_change(effects)
-    if lost is None:
+    """Remember a container that lacks a change, in case a later step gets it."""
+    is_returned = "returned" in effects  # The job should then use the result in place of the whole argument.
+    part = argument.value if is_returned else argument.find_lost_container(effects)
+    if part is None:
         return
-    part, attributes = lost
-    if attributes and _is_global(part, function, job_run.run.definition.function):
-        return
-    is_returned = "returned" in effects
-    if is_returned:  # The job should use the result in place of the whole argument.
-        part = argument.value
-        attributes = []
-
     test = job_run.services.crash_test
-    if attributes and not is_model(part):  # Such as a counter on self.
-        hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
-        _report_change(job_run, step, parameter, hint)
-    elif test and test.is_read_later(part, attributes, is_returned=is_returned):
+    if test and test.is_read_later(part, is_returned=is_returned):
         _report_change(job_run, step, parameter, _DATA_HINT)
     else:
         with job_run.calls.arguments.lock:
@@ -133,7 +122,7 @@ def check_before_running(job_run: DurableRun, step: str, arguments: Mapping[str,
                     f"Job {job_run.run.job.id} {problem} Pass each step a list, or open the file in the step."
                 )
                 raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))
-        for part, _ in (*argument.containers, *argument.watched):
+        for part, _ in argument.containers:
             change = calls.arguments.lost_changes.get(id(part))
             if change:
                 _report_change(job_run, change.step, change.parameter, _DATA_HINT)
@@ -143,10 +132,48 @@ def check_before_running(job_run: DurableRun, step: str, arguments: Mapping[str,
             calls.diverge(lost_key, lost_keys.CURE)
 
 
-def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
-    """Return whether an object, such as a client, belongs to a function's module instead of the job."""
-    namespaces = [getattr(function, "__globals__", {}) for function in functions]
-    return any(item is value for namespace in namespaces for item in list(namespace.values()))
+def report_attributes(
+    job_run: DurableRun, step: str, parameter: str, argument: Argument, holder: object, names: Sequence[str]
+) -> None:
+    """Report attributes or variables that differ from the first run, unless they are not the job's own data."""
+    if outlives_run(job_run, holder, names[0]) or argument.is_client(holder, names):
+        return
+    hint = f"Return the new value of {names[0]!r} or, if it is a cache, start its name with an underscore."
+    if is_model(holder):
+        hint = f"Return the new value of {names[0]!r}, or save the instance in the step."
+    if parameter == CLOSURE or type(holder) in FUNCTION_TYPES:
+        job_run.calls.diverge(f"Step {step!r} changed {names[0]!r}, which a replay does not repeat.", hint)
+    else:
+        _report_change(job_run, step, parameter, hint)
+
+
+def outlives_run(job_run: DurableRun, holder: object, name: str) -> bool:
+    """Return whether an attribute or its object is a module's variable or in the job's closure. This is slow."""
+    lasting, value = job_run.calls.arguments.lasting, read_state(holder).get(name)
+    candidates = {id(one): one for one in (holder, value) if type(one) not in SCALARS}
+    if not lasting.keys().isdisjoint(candidates):
+        return True
+    closure = _read_all_variables(job_run.run.definition.function)
+    if type(holder) in FUNCTION_TYPES and any(key == name and item is value for key, item in closure):
+        return True
+    # A module that loads lazily must not see the lookup.
+    modules = (one for one in list(sys.modules.values()) if issubclass(type(one), ModuleType))
+    groups = [list(object.__getattribute__(module, "__dict__").values()) for module in modules]
+    for group in [[item for _, item in closure], *groups]:
+        if found := candidates.keys() & map(id, group):
+            lasting |= {key: candidates[key] for key in found}
+            return True
+    return False
+
+
+def _read_all_variables(function: object) -> list[tuple[str, object]]:
+    """Return the names and values of the variables of a function, and of the functions among them."""
+    variables, seen = list(read_state(function).items()), {id(function)}
+    for _, item in variables:  # The list grows during the loop.
+        if type(item) in FUNCTION_TYPES and id(item) not in seen:
+            seen.add(id(item))
+            variables += read_state(item).items()
+    return variables
 
 
 def _report_change(job_run: DurableRun, step: str, parameter: str, hint: str) -> None:

@@ -1,26 +1,35 @@
-"""Everything that a step does to its arguments, behind one object. A call with only scalar arguments has none.
+"""Everything that a step does to its arguments, behind one object. A call with only scalars and no closure has none.
 
 A replay skips the step's function, so the watch records three things in the call's header:
 
 - ``changes``: the patches of lists, dictionaries, sets and dataclasses, which a replay applies. If one of the first
   three can't be patched, it is the parameter's name instead, and a replay is a divergence.
 - ``instances``: the fields of new model instances, which a replay restores.
-- ``effects``: any other change, which ``argument_checks`` reports if it matters.
+- ``effects``: any other change, which ``argument_checks`` reports if it matters. A closure counts as one more argument.
+
+Changes during a concurrent call may be those of other tasks, so ``calls/shared_data.py`` checks them later.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, NoReturn
 
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
-from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument
+from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
-from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
+from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
+from django_belay.engine.durable.arguments.fingerprints import (
+    fingerprint_argument,
+    is_model,
+)
 from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.legacy import lost_keys
-from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.arguments.state import Receiver
+from django_belay.engine.durable.calls import path_checks, shared_data
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.step_calls import argument_checks
 from django_belay.engine.durable.step_calls.new_instances import LOST, find_new_instances, select_instances
@@ -54,10 +63,21 @@ def watch_arguments(
     function: Callable[..., Any],
     objects: dict[str, Argument],
     unchecked: Iterable[object],
+    *,
+    has_own_variables: bool = True,
 ) -> ArgumentWatch | None:
     """Return the watch of a call, if it needs one. Of the ``unchecked`` values, only new instances are followed."""
+    if has_own_variables:
+        objects = objects | _examine_closure(job_run, function)
     holders = objects | select_instances(job_run, unchecked)
-    return ArgumentWatch(job_run, step, function, objects, holders) if holders else None
+    return ArgumentWatch(job_run, step, objects, holders) if holders else None
+
+
+def _examine_closure(job_run: DurableRun, function: Callable[..., Any]) -> dict[str, Argument]:
+    test, django = job_run.services.crash_test, job_run.services.hooks.django_values
+    if django is None or type(function) not in FUNCTION_TYPES or not read_state(function):
+        return {}
+    return {argument_checks.CLOSURE: (test.argument_class if test else Argument)(function, django)}
 
 
 def compare_arguments(
@@ -103,18 +123,31 @@ class ArgumentWatch:
         self,
         job_run: DurableRun,
         step: str,
-        function: Callable[..., Any],
         objects: dict[str, Argument],
         holders: Mapping[str, Argument],
     ) -> None:
-        self._job_run, self._step, self._function, self.objects = job_run, step, function, objects
+        self._job_run, self._step, self.objects = job_run, step, objects
         self._instances = find_new_instances(job_run, step, holders)
         self._returned: Argument | None = None
         self._began_at = next(job_run.calls.arguments.job_changes.clock)
+        self._is_concurrent = not shared_data.is_alone(job_run.calls)
+        self._changed: list[object] = []
+        self._receiver: Receiver | None = None
+        receiver = objects.get("self")
+        if receiver and not receiver.containers and not is_model(receiver.value):
+            # Other tasks may be changing it. It then counts only in its first call, and only if no other overlaps that.
+            self._receiver = job_run.calls.arguments.count_call(receiver.value)
+            if not self._shares_receiver:
+                receiver.hash_attributes()
+
+    @property
+    def _shares_receiver(self) -> bool:
+        return self._is_concurrent and self._receiver is not None and self._receiver.calls > 1
 
     @property
     def hashes(self) -> dict[str, dict[str, str]]:
-        return {key: one.hashes for key, one in self.objects.items() if one.hashes}
+        hashes = ((key, one.hashes | one.attribute_hashes) for key, one in self.objects.items())
+        return {key: found for key, found in hashes if found}
 
     def before_attempt(self, header: Header) -> None:
         """Note the fields of new instances, which the records inside the call have too."""
@@ -131,13 +164,38 @@ class ArgumentWatch:
             header.instances = self._instances.finish()
         self._returned = next((one for one in self.objects.values() if one.value is result), None)
         self._note_changes(header, self._job_run.services.options.max_step_bytes // 2)
+        if self._shares_receiver:
+            self.objects["self"].attribute_hashes = {}
+            header.hashes = self.hashes
+        has_changes = self._changed or header.effects
+        if has_changes and (self._is_concurrent or not shared_data.is_alone(self._job_run.calls)):
+            for index, container in enumerate(self._changed):
+                self._share_container(index, container).is_live = True
+            for parameter, effects in header.effects.items() if header.effects else ():
+                for holder, names, _ in self.objects[parameter].iter_sets(effects):
+                    self._share_attribute(parameter, holder, names).is_live = True
+
+    def _share_container(self, index: int, container: object) -> shared_data.Shared:
+        report = partial(
+            self._job_run.calls.diverge,
+            f"The data that step {self._step!r} shared with other tasks or threads differs from an earlier run.",
+            "Give the step a copy and use its result or, if it only reads the argument, list that in ignore_args.",
+        )
+        return self._job_run.calls.shared.add(f"{self._step}:{index}", container, "", report)
+
+    def _share_attribute(self, parameter: str, holder: object, names: list[str]) -> shared_data.Shared:
+        argument, step = self.objects[parameter], self._step
+        report = partial(
+            argument_checks.report_attributes, self._job_run, step, parameter, argument, holder, names
+        )
+        return self._job_run.calls.shared.add(f"{step}:{parameter}.{names[0]}", holder, names[0], report)
 
     def _note_changes(self, header: Header, max_bytes: int) -> None:
         recorder = Recorder(self.objects, max_bytes)
         result = self._returned and self._returned.value
         effects = {key: one.find_effects(result, recorder.covered) for key, one in self.objects.items()}
         header.effects = {key: found for key, found in effects.items() if found}
-        header.changes = recorder.patches or None
+        header.changes, self._changed = recorder.patches or None, recorder.changed
         if header.changes and is_encrypted(self._job_run.job.input):
             keys = self._job_run.services.options.encryption_keys
             header.changes = encrypt(envelope.encode(header.changes), keys)
@@ -177,9 +235,15 @@ class ArgumentWatch:
             lost_key = argument and lost_keys.find_problem(argument)
             advice = f"{lost_key} {lost_keys.CURE}" if lost_key else _COMPUTE_IN_STEP
             raise_mismatch(_describe_difference(parameter), f"{advice} ")
-        for parameter, _ in differences:
-            problem = f"Step {self._step!r} got different data in {parameter!r} than in an earlier run."
-            self._job_run.calls.diverge(problem, f"{_COMPUTE_IN_STEP} {path_checks.GUARD_CHANGE}")
+        for parameter, hash_name in differences:
+            place, cure = parameter, _COMPUTE_IN_STEP
+            if hash_name.startswith(ATTRIBUTE):
+                name = hash_name.removeprefix(ATTRIBUTE)
+                if argument_checks.outlives_run(self._job_run, self.objects[parameter].value, name):
+                    continue
+                place, cure = f"self.{name}", f"{cure} If it may differ, start its name with an underscore."
+            problem = f"Step {self._step!r} got different data in {place!r} than in an earlier run."
+            self._job_run.calls.diverge(problem, f"{cure} {path_checks.GUARD_CHANGE}")
 
     def _align_instances(self, header: Header, recorded: Header) -> set[str]:
         """Make new instances comparable with the record. Return the parameters for which that is impossible."""
@@ -222,7 +286,22 @@ class ArgumentWatch:
                     "Return the result instead or, if the argument is only a cache, list it in ignore_args.",
                 )
         if recorded.effects:
-            argument_checks.replay_effects(self._job_run, self._function, self.objects, recorded)
+            argument_checks.replay_effects(self._job_run, self.objects, recorded)
+            for parameter, argument in self.objects.items():
+                effects = recorded.effects.get(parameter, {})
+                for holder, names, is_lost in () if "returned" in effects else argument.iter_sets(effects):
+                    self._replay_set(parameter, holder, names, is_lost=is_lost)
+
+    def _replay_set(self, parameter: str, holder: object, names: list[str], *, is_lost: bool) -> None:
+        job_run, key = self._job_run, f"{self._step}:{parameter}.{names[0]}"
+        if self._is_concurrent or job_run.calls.shared.has_hash(key):
+            shared = self._share_attribute(parameter, holder, names)
+            if is_lost:
+                job_run.calls.shared.expect_change(shared)
+        elif is_lost:
+            argument_checks.report_attributes(
+                job_run, self._step, parameter, self.objects[parameter], holder, names
+            )
 
     def _apply(self, changes: Any) -> str | None:
         """Apply a header's changes, or return the parameter that lacks one."""
@@ -234,4 +313,17 @@ class ArgumentWatch:
             return min(self.objects, default=None)
         calls = self._job_run.calls
         job_changes = calls.arguments.job_changes if path_checks.is_concurrent(calls) else None
-        return Patcher(self.objects, job_changes, self._began_at).apply(patches)
+        patcher = Patcher(self.objects, job_changes, self._began_at)
+        failed = patcher.apply(patches)
+        for index, (container, has_changed) in patcher.patched.items():
+            if self._is_concurrent or calls.shared.has_hash(f"{self._step}:{index}"):
+                shared = self._share_container(index, container)
+                if has_changed and shared.may_repeat is None and calls.shared.hashes:
+                    shared.may_repeat = self._has_unordered_work()
+        return failed
+
+    def _has_unordered_work(self) -> bool:
+        """Return whether other code is running whose place among the recorded outcomes a replay can't keep."""
+        if shared_data.has_threads(self._job_run.calls) or not find_running_loop():
+            return True
+        return self._job_run.coordinator.activity.has_work_outside_steps()

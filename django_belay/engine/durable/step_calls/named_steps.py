@@ -313,7 +313,7 @@ class NamedCall:
     def _record_header(self, value: Any) -> Any:
         """Record the header of a try that has returned, just before its result."""
         path, saved = self._sequence.path, self._list_saved()
-        if saved or self._header.arguments or self._watch:
+        if saved or self._header.arguments or self._header.effects or self._header.instances is not None:
             header = replace(self._header, parents=(path,))
             if self._watch:
                 self._watch.make_room(header, None)

@@ -76,9 +76,12 @@ def identify(
     if handlers:
         calls.handlers.note_call(name, outer, handlers)
     watch = None
-    if objects or definition.ignored:
+    has_own_variables = not definition.is_defined_at_startup  # Otherwise they serve the whole process.
+    if objects or definition.ignored or has_own_variables:
         ignored = map(values.get, sorted(definition.ignored))
-        watch = watch_arguments(job_run, name, definition.function, objects, ignored)
+        watch = watch_arguments(
+            job_run, name, definition.function, objects, ignored, has_own_variables=has_own_variables
+        )
     hashes = watch.hashes if watch else None
     header = Header((*outer.parents, name), name, f"{outer.path}#{number}", batch, arguments, hashes)
     header.schema = job_run.services.hooks.get_schema()

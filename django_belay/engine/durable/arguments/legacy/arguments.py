@@ -12,7 +12,8 @@ from datetime import date, time
 from typing import Any
 
 from django_belay.contract.job import Job
-from django_belay.engine.durable.arguments.argument_changes import SCALARS, Argument, read_items
+from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.contents import SCALARS, read_items
 from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.hooks import DjangoValues

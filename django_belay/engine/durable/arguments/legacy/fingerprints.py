@@ -1,0 +1,13 @@
+"""Keep the fingerprints of a job that a release up to 2.0 started. They are also part of its names and keys."""
+
+from __future__ import annotations
+
+from django_belay.engine.caller.current import find_caller
+
+
+def ignores_read_only_mappings() -> bool:
+    """Return whether a ``frozendict`` or a ``MappingProxyType`` is not data for the calling job."""
+    caller = find_caller()
+    if caller is None or not (caller[0].has_calls and caller[0].steps.has_history):
+        return False
+    return caller[0].steps.history.oldest_version < 4

@@ -1,0 +1,191 @@
+"""Check the data that changed while concurrent steps were running, once the job is alone again.
+
+A step's record has every change to its arguments during the call, because those of other tasks can't be told from its own::
+
+    await asyncio.gather(fetch(state), count(state))
+
+If ``count()`` adds 1 to ``state["pages"]`` while ``fetch()`` runs, a replay applies that patch and then counts again. With a
+list on ``self``, which is not patched, a replay can't know whether the step appended to it or the job is about to.
+
+The job's first durable call after its tasks and threads have ended therefore records ``$data:<n>``, with a hash of each such
+value and the job's position. A replay whose value differs there diverges.
+
+A run that ends before that call records the hashes without a position. The next run may rightly add to the values, so it
+compares only a container that may have got a change twice, and that none of its own steps has changed. An attribute or a
+variable that has no hash must have changed by the time that the job does new work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import count, takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_belay.engine.caller.threads import starters
+from django_belay.engine.durable.arguments.contents import outline, read_state
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.history.steps import Steps
+from django_belay.engine.durable.tasks import is_caller
+from django_belay.records.reserved import DATA
+from django_belay.records.step_history import read_value
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.matching import Calls
+
+#: The number of values in one record, and of the items that are read from a container.
+_MAX_VALUES, _MAX_ITEMS = 1_000, 100_000
+
+
+class _Hash(NamedTuple):
+    record: int
+    value: str
+    position: str | None
+
+
+@dataclass(slots=True, eq=False)
+class Shared:
+    """A container, or the attribute or variable ``name`` of ``holder``.
+
+    Attributes:
+        report: Raises the divergence.
+        keys: The names that the calls have for it, in the order in which they ended.
+        is_live: Whether it has changed during a step that this run did not replay.
+        may_repeat: Whether a patch has changed it while other code was on its way to doing the same, once that is known.
+    """
+
+    holder: object
+    name: str
+    report: Callable[[], None]
+    keys: list[str] = field(default_factory=list)
+    is_live: bool = False
+    may_repeat: bool | None = None
+
+    def compute_hash(self) -> str:
+        value = read_state(self.holder).get(self.name) if self.name else self.holder
+        try:
+            return fingerprint(_without_order(outline(value) if self.name else outline(value, _MAX_ITEMS)))
+        except Exception:  # It is too deep or unreadable.
+            return ""
+
+
+class SharedData:
+    """The values that have changed during a run's concurrent steps, and that it has yet to check."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        self.pending: dict[tuple[int, str], Shared] = {}
+        self._expected: dict[Shared, str] = {}
+        self._records = 0
+
+    @cached_property
+    def hashes(self) -> dict[str, _Hash]:
+        """The latest hash that earlier runs have recorded for each key. A retry by ID takes a new path, so it has none."""
+        history, hashes = self._steps.history, {}
+        for name in takewhile(history.steps.__contains__, (f"{DATA}{number}" for number in count(1))):
+            self._records += 1
+            record = read_value(history.steps[name])
+            if history.get_position(name) > history.forced_at:
+                hashes |= {
+                    key: _Hash(self._records, one, record["at"]) for key, one in record["hashes"].items()
+                }
+        return hashes
+
+    def has_hash(self, key: str) -> bool:
+        return key in self.hashes
+
+    def add(self, key: str, holder: object, name: str, report: Callable[[], None]) -> Shared:
+        shared = self.pending.setdefault((id(holder), name), Shared(holder, name, report))
+        shared.keys.append(key)
+        return shared
+
+    def expect_change(self, shared: Shared) -> None:
+        """Note an attribute that lacks the change in a replayed call's record, which other tasks may still make."""
+        self._expected[shared] = shared.compute_hash()
+
+    def check(self, calls: Calls) -> None:
+        """Compare or record what can be, now that the job begins a durable call."""
+        if is_alone(calls):
+            self._settle(calls, calls.sequence.position)
+        else:
+            self.check_before_work(calls)
+
+    def check_before_work(self, calls: Calls) -> None:
+        """Report what is still unchanged, if the job's tasks have observed the outcomes of all earlier runs."""
+        if self._expected and not (has_threads(calls) or calls.history.is_replaying()):
+            self._check_expected()
+
+    def end(self, calls: Calls, error: BaseException | None) -> None:
+        """Check the values of a job that has returned, or record those of one that is going to run again."""
+        if error is None and not (calls.root.live_tasks or has_threads(calls)):
+            self._settle(calls, calls.root.position, is_last=True)
+        elif error is None:
+            self._check_expected()
+        else:
+            changed = [one for one in list(self.pending.values()) if one.is_live and not one.name]
+            if record := self._create_record(calls, changed, None):
+                self._steps.record_quietly(*record)
+
+    def _check_expected(self) -> None:
+        expected, self._expected = self._expected, {}
+        for shared, before in expected.items():
+            recorded = self._find_hash(shared)
+            if not (recorded and recorded.position) and shared.compute_hash() == before:
+                shared.report()
+
+    def _settle(self, calls: Calls, position: str, *, is_last: bool = False) -> None:
+        pending, self.pending, unrecorded = self.pending, {}, []
+        self._check_expected()
+        for shared in pending.values():
+            recorded = None if shared.is_live else self._find_hash(shared)
+            is_comparable = recorded and (
+                recorded.position == position or (not recorded.position and shared.may_repeat)
+            )
+            if recorded and is_comparable and shared.compute_hash() != recorded.value:
+                shared.report()
+            # A replay loads the row of a model instance, which others may have changed since.
+            if not ((recorded and recorded.position) or is_model(shared.holder)):
+                unrecorded.append(shared)
+        if not is_last and (record := self._create_record(calls, unrecorded, position)):
+            calls.deferred.add_marker(record[0], value=record[1])
+
+    def _find_hash(self, shared: Shared) -> _Hash | None:
+        return max(filter(None, map(self.hashes.get, shared.keys)), default=None)
+
+    def _create_record(
+        self, calls: Calls, values: list[Shared], position: str | None
+    ) -> tuple[str, Any] | None:
+        if not values or self._steps.is_read_only or calls.cleanup.is_requested:
+            return None
+        _ = self.hashes  # This counts the records of earlier runs.
+        self._records += 1
+        hashes = {shared.keys[-1]: shared.compute_hash() for shared in values[:_MAX_VALUES]}
+        return f"{DATA}{self._records}", {"at": position, "hashes": hashes}
+
+    def close(self) -> None:
+        """Release the job's objects."""
+        self.pending, self._expected = {}, {}
+
+
+def is_alone(calls: Calls) -> bool:
+    """Return whether the caller is the only code of its run that can change the job's data."""
+    return not (path_checks.is_concurrent(calls) or has_threads(calls)) and is_caller(calls.sequence)
+
+
+def has_threads(calls: Calls) -> bool:
+    """Return whether a pool call of the run is unfinished, or one of its threads that is not a daemon."""
+    if calls.pool_calls and not all(future.done() for future in list(calls.pool_calls)):
+        return True
+    return bool(starters) and any(
+        starter.sequence.live_tasks is calls.root.live_tasks and not starter.is_daemon and thread.is_alive()
+        for thread, starter in list(starters.items())
+    )
+
+
+def _without_order(data: Any) -> Any:
+    """Sort the lists in an outline, because threads finish in another order in each run."""
+    if type(data) is dict:
+        return {key: _without_order(item) for key, item in data.items()}
+    return sorted(describe(_without_order(item)) for item in data) if type(data) is list else data

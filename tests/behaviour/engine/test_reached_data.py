@@ -1,0 +1,517 @@
+"""A replay has the data that the first run had on ``self``, in objects and in closures, or the job freezes."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import logging
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property, partial
+from types import MappingProxyType, ModuleType, SimpleNamespace
+
+import pytest
+from django.contrib.auth.models import Group
+from django.core.mail import EmailMessage
+
+from django_belay import step
+from django_belay._compat import django_values
+from django_belay.engine.durable.arguments.contents import outline
+from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, fingerprint
+from django_belay.engine.hooks import Hooks
+from django_belay.records.step_history import Header
+from tests.behaviour import workbench
+
+pytestmark = pytest.mark.merge
+
+
+@pytest.fixture(autouse=True)
+def django_hooks(monkeypatch):
+    monkeypatch.setattr(
+        workbench, "Services", partial(workbench.Services, hooks=Hooks(django_values=django_values))
+    )
+
+
+def cases(**functions):
+    return pytest.mark.parametrize("make", functions.values(), ids=functions)
+
+
+class Service:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+    @cached_property
+    def rates(self):
+        return [time.monotonic()]
+
+    def apply(self, action=id):
+        action(self)
+
+    @step
+    def call(self, action=id):
+        action(self)
+
+    @step(ignore_args=["self"])
+    def call_unchecked(self, action=id):
+        action(self)
+
+    @step(max_attempts=1)
+    async def await_call(self, action):
+        await action(self)
+
+
+class Slotted:
+    __slots__ = ("errors",)
+
+    def __init__(self, *errors):
+        self.errors = list(errors)
+
+    @step
+    def call(self, action=id):
+        action(self)
+
+
+@step
+def use(value, action=id):
+    action(value)
+
+
+@step(max_attempts=1)
+async def await_use(value, action):
+    await action(value)
+
+
+def reject(holder):
+    holder.errors.append("a secret")
+
+
+def saved(**fields):
+    group = Group(pk=1, **fields)
+    group._state.adding = False
+    return group
+
+
+def with_pause(make):
+    def job(ctx):
+        make(ctx)
+        ctx.sleep("pause", 1)
+
+    return job
+
+
+def closure(ctx):
+    bounced = []
+    ctx.step("send", lambda: bounced.append("a secret"))
+
+
+def closure_of_a_helper(ctx):
+    bounced = []
+
+    def send(address):
+        bounced.append(address)
+
+    ctx.step("send", lambda: send("a secret"))
+
+
+def closure_of_a_callback(ctx):
+    bounced = []
+    use("a secret", lambda address: bounced.append(address))
+
+
+def closure_of_a_local_step(ctx):
+    total = 0
+
+    @step
+    def add():
+        nonlocal total
+        total += 1
+
+    add()
+
+
+def self_in_a_closure(ctx):
+    self = Service(errors=[], lock=threading.Lock())
+    ctx.step("check", lambda: reject(self))
+
+
+def instance_in_a_closure(ctx):
+    group = saved()
+    ctx.step("name", lambda: setattr(group, "name", "a secret"))
+
+
+@cases(
+    on_self=lambda ctx: Service(errors=[], lock=threading.Lock()).call(reject),
+    slots=lambda ctx: Slotted().call(reject),
+    deleted=lambda ctx: Service(errors=[]).call(lambda self: delattr(self, "errors")),
+    plain=lambda ctx: use(Service(errors=[]), reject),
+    with_a_logger=lambda ctx: use(Service(errors=[], log=logging.getLogger(), ctx=ctx), reject),
+    nested=lambda ctx: use([Service(part=Service(errors=[]))], lambda items: reject(items[0].part)),
+    long_list=lambda ctx: Service(errors=[0] * 1000).call(reject),
+    beside_a_long_list=lambda ctx: Service(data={"rows": [0] * 1000, "last": 1}).call(
+        lambda self: self.data.update(last=2)
+    ),
+    bound=lambda ctx: ctx.step("check", partial(Service(errors=[]).apply, reject)),
+    builtin=lambda ctx: ctx.step("check", [].append, "a secret"),
+    field=lambda ctx: use(saved(), lambda group: setattr(group, "name", "a secret")),
+    json_field=lambda ctx: use(saved(name={}), lambda group: group.name.update(a="a secret")),
+    instance_on_self=lambda ctx: Service(groups=[saved()]).call(
+        lambda self: setattr(self.groups[0], "name", "a secret")
+    ),
+    closure=closure,
+    helper=closure_of_a_helper,
+    callback=closure_of_a_callback,
+    local_step=closure_of_a_local_step,
+    self_in_a_closure=self_in_a_closure,
+    instance_in_a_closure=instance_in_a_closure,
+)
+def test_lost_change_freezes_the_job_and_is_not_stored(driver, make):
+    assert driver.deploy(with_pause(make)).run().errors == []
+    assert "which a replay does not repeat. Return the new value of" in driver.run_until_frozen()
+    assert not any(b"a secret" in one.value for one in driver.store.get_steps(driver.id))
+
+
+def private_variable(ctx):
+    _seen = []
+    ctx.step("send", lambda: _seen.append(1))
+
+
+def variable_that_is_an_argument(ctx):
+    problems = []
+    ctx.step("check", lambda found: [found.append(1), len(problems)], problems)
+
+
+def object_that_becomes_a_client(ctx):
+    api = Service(url="a")
+    ctx.step("call", lambda: setattr(api, "_lock", threading.Lock()))
+
+
+def email(ctx):
+    message = EmailMessage()
+    ctx.step("send", lambda: message.to.append("a"))
+
+
+@cases(
+    private=lambda ctx: Service(_errors=[]).call(lambda self: self._errors.append(1)),
+    cached=lambda ctx: [(service := Service()).call(lambda self: self.rates), service.call()],
+    ignored=lambda ctx: Service(errors=[]).call_unchecked(reject),
+    client=lambda ctx: use(Service(errors=[], lock=threading.Lock()), reject),
+    client_on_self=lambda ctx: Service(api=Service(errors=[], lock=threading.Lock())).call(
+        lambda self: reject(self.api)
+    ),
+    private_variable=private_variable,
+    repeated=variable_that_is_an_argument,
+    connected=object_that_becomes_a_client,
+    email=email,
+)
+def test_cache_or_client_may_change(driver, make):
+    driver.deploy(with_pause(make)).finish()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_variable_of_any_module_is_neither_compared_nor_reported(driver, monkeypatch, is_restarted):
+    monkeypatch.setitem(sys.modules, "crm", module := ModuleType("crm"))
+
+    def job(ctx):
+        if is_restarted or not hasattr(module, "service"):
+            module.service = Service(errors=[], started=time.monotonic())
+        sys.modules["crm"].service.call(reject)
+        ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+
+
+def test_variable_that_outlives_the_job_is_not_reported(driver):
+    calls = []
+    driver.deploy(lambda ctx: [ctx.step("call", lambda: calls.append(1)), ctx.sleep("pause", 1)]).run()
+    calls.clear()
+    driver.finish()
+
+
+def test_closure_that_a_step_only_reads_takes_no_record(driver):
+    def job(ctx):
+        rows = [1]
+        return ctx.step("read", lambda: rows[0])
+
+    assert (driver.deploy(job).finish(), driver.names) == (1, ["read"])
+
+
+def test_lost_change_in_a_record_of_2_0_is_reported(driver):
+    effects = {"self": {"set": [0, ["errors"], fingerprint([fingerprint([])])]}}
+    header = Header(
+        call="call#1", position="#1", arguments={"self": fingerprint({})}, effects=effects, version=3
+    )
+    driver.record({"call#1": header.wrap(None)})
+    assert "new value of 'errors'" in driver.deploy(lambda: Service(errors=[]).call()).run_until_frozen()
+
+
+def test_outline_is_small_and_does_not_depend_on_order():
+    cycle = []
+    cycle += [cycle, cycle]
+    rows = {"a": [{"id": n} for n in range(150)], "b": list(range(90)), "c": cycle, "d": "x" * 10**6}
+    assert len(repr(outline(rows))) < 2500
+    assert outline(rows) == outline(dict(reversed(rows.items())))
+
+
+# Comparing self
+
+
+def run_twice(driver, make):
+    for number in (1, 2):
+        row = driver.deploy(with_pause(partial(make, number))).run()
+    return row
+
+
+def in_a_pool(number, ctx):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(Service(order=number).call).result()
+
+
+def reused(number, ctx):
+    (invoice := Service(order=0)).call()
+    invoice.order = number
+    invoice.call()
+
+
+@cases(
+    number=lambda n, ctx: Service(order=n, lock=threading.Lock()).call(),
+    instances=lambda n, ctx: Service(order=[Group.from_db("default", ["id", "name"], [n, ""])]).call(),
+    nested=lambda n, ctx: Service(order=SimpleNamespace(number=n)).call(),
+    slots=lambda n, ctx: Slotted(n).call(),
+    in_a_pool=in_a_pool,
+    reused=reused,
+)
+def test_other_data_on_self_freezes_the_job(driver, make):
+    row = run_twice(driver, make)
+    assert row.state == "paused"
+    assert "got different data in 'self." in row.errors[0]["error"]
+
+
+@cases(
+    private=lambda n, ctx: Service(_token=n).call(),
+    ignored=lambda n, ctx: Service(token=n).call_unchecked(),
+    added=lambda n, ctx: Service(order=1, **{f"option{n}": n}).call(),
+    client=lambda n, ctx: Service(api=Service(token=n, lock=threading.Lock())).call(),
+    context=lambda n, ctx: Service(ctx=ctx, job=ctx.job).call(),
+    new_instances=lambda n, ctx: Service(groups=[Group(pk=n)]).call(),
+)
+def test_self_may_differ_in_what_is_not_its_public_data(driver, make):
+    assert run_twice(driver, make).state == "succeeded"
+
+
+def test_self_that_overlapping_calls_share_is_not_compared(driver):
+    async def work(service):
+        service.started += 1
+        await service.await_call(lambda _: asyncio.sleep(0.01))
+
+    async def job(ctx, number):
+        service = Service(started=number)
+        await asyncio.gather(work(service), work(service))
+        service.started = 0
+        await ctx.sleep("pause", 1)
+
+    for number in (1, 2):
+
+        async def deployed(ctx):
+            await job(ctx, number)  # noqa: B023
+
+        row = driver.deploy(deployed).run()
+    assert row.state == "succeeded"
+
+
+def test_record_without_the_data_of_self_matches(driver):
+    header = Header(call="call#1", position="#1", arguments={"self": fingerprint({})}, version=3)
+    driver.record({"call#1": header.wrap(None)})
+    driver.deploy(lambda: Service(order=1).call()).finish()
+    assert driver.names == ["call#1"]
+
+
+# Read-only mappings
+
+each_mapping = pytest.mark.parametrize(
+    "mapping", [MappingProxyType, *([builtins.frozendict] if hasattr(builtins, "frozendict") else [])]
+)
+
+
+@each_mapping
+def test_read_only_mapping_counts_as_a_dictionary(driver, mapping):
+    assert fingerprint([mapping({"a": mapping({1: 2})})]) == fingerprint([{"a": {1: 2}}])
+    row = run_twice(driver, lambda n, ctx: use(mapping({"order": n})))
+    assert "different value for 'value'" in row.errors[0]["error"]
+
+
+@each_mapping
+def test_change_inside_a_read_only_mapping_is_repeated(driver, mapping):
+    def job(ctx):
+        use(data := mapping({"items": []}), lambda data: data["items"].append(1))
+        ctx.sleep("pause", 1)
+        return data["items"]
+
+    assert driver.deploy(job).finish() == [1]
+
+
+@each_mapping
+def test_job_of_2_0_keeps_its_fingerprints(driver, mapping):
+    """They also name the calls of a plain thread, which would otherwise run again."""
+    task = f"task-{fingerprint(['use', {'value': NOT_DATA}])[:12]}[1]"
+    for path in ("", task):
+        name = f"{path}/use#1".lstrip("/")
+        header = Header(call=name, position=f"{path}#1", arguments={"value": NOT_DATA}, version=3)
+        driver.record({name: header.wrap(None)})
+
+    def job(ctx):
+        thread = threading.Thread(target=use, args=[mapping({"a": 1})])
+        thread.start()
+        thread.join()
+        use(mapping({"a": 1}))
+        use(mapping({"a": 2}))
+        ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert [name for name in driver.names if not name.startswith("$")] == ["use#1", f"{task}/use#1", "use#2"]
+
+
+# Concurrent steps
+
+
+def fail_first(failures):
+    failures.append(None)
+    if len(failures) == 1:
+        raise ConnectionError
+
+
+@pytest.mark.parametrize("ending", ["wait", "retry", "retry inside", "wait inside"])
+def test_change_of_another_task_is_not_made_twice(driver, ending):
+    failures = []
+
+    async def job(ctx):
+        state, has_counted = {"pages": 0}, asyncio.Event()
+
+        async def count():
+            await asyncio.sleep(0.03)
+            state["pages"] += 1
+            has_counted.set()
+
+        async def end():
+            await has_counted.wait()
+            await asyncio.sleep(0.03)
+            await ctx.sleep("pause", 1) if ending.startswith("wait") else fail_first(failures)
+
+        await asyncio.gather(
+            await_use(state, lambda _: has_counted.wait()), count(), *([end()] if "inside" in ending else [])
+        )
+        if "inside" not in ending:
+            await end()
+        return state
+
+    assert "shared with other tasks or threads differs" in driver.deploy(job).run_until_frozen()
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_change_of_another_thread_is_not_made_twice(driver, is_plain):
+    def job(ctx):
+        state, has_started, has_counted = {"pages": 0}, threading.Event(), threading.Event()
+        fetch = partial(use, state, lambda _: [has_started.set(), has_counted.wait()])
+
+        def work():
+            fetch()
+            has_started.set()
+
+        with ThreadPoolExecutor(1) as pool:
+            thread = threading.Thread(target=work)
+            thread.start() if is_plain else pool.submit(work)
+            has_started.wait()
+            state["pages"] += 1
+            has_counted.set()
+        if is_plain:
+            thread.join()
+        ctx.sleep("pause", 1)
+
+    assert "shared with other tasks or threads differs" in driver.deploy(job).run_until_frozen()
+
+
+@pytest.mark.parametrize("has_semaphore", [False, True])
+def test_retried_step_and_the_job_may_add_to_what_concurrent_steps_found(driver, has_semaphore):
+    failures = []
+
+    async def job(ctx):
+        found, limit = {"a": [], "b": []}, asyncio.Semaphore(2 if has_semaphore else 9)
+
+        async def check(number, problems):
+            await asyncio.sleep(0.01 * number)
+            if number == 2:
+                fail_first(failures)
+            problems.append(number)
+
+        async def work(number, key):
+            async with limit:
+                await await_use(found[key], partial(check, number))
+
+        await asyncio.gather(work(0, "a"), work(1, "b"), work(2, "b"))
+        found["a"].append("done")
+        await ctx.sleep("pause", 1)
+        return found
+
+    assert driver.deploy(job).finish() == {"a": [0, "done"], "b": [1, 2]}
+
+
+@pytest.mark.parametrize("shape", ["wait", "retry inside", "heartbeat", "job appends too"])
+def test_lost_change_of_concurrent_steps_freezes_the_job(driver, shape):
+    failures = []
+
+    async def check(number, self):
+        await asyncio.sleep(0.01 * number)
+        if number and shape == "retry inside":
+            fail_first(failures)
+        reject(self)
+
+    async def job(ctx):
+        importer = Service(errors=[])
+        heartbeat = asyncio.create_task(asyncio.sleep(60 if shape == "heartbeat" else 0))
+        await asyncio.gather(*(importer.await_call(partial(check, number)) for number in (0, 1)))
+        if shape == "job appends too":
+            reject(importer)
+        if shape == "heartbeat":
+            fail_first(failures)
+            await ctx.step("publish", pytest.fail)
+        await ctx.sleep("pause", 1)
+        heartbeat.cancel()
+
+    assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_job_may_collect_results_on_self_while_its_steps_run(driver, fails):
+    failures = [] if fails else [None]
+
+    def job(ctx):
+        gallery, has_result = Service(done=[]), threading.Event()
+
+        def resize(number):
+            if number == 2:
+                fail_first(failures)
+            gallery.call(lambda _: number and has_result.wait())
+            return number
+
+        with ThreadPoolExecutor(2) as pool:
+            for result in pool.map(resize, range(3)):
+                gallery.done.insert(0 if ctx.attempt % 2 else 9, result)  # Threads may finish in any order.
+                has_result.set()
+        ctx.sleep("pause", 1)
+        return sorted(gallery.done)
+
+    assert driver.deploy(job).finish() == [0, 1, 2]
+
+
+def test_steps_that_change_nothing_or_run_alone_record_no_hash(driver):
+    async def append(items):
+        items.append(1)
+
+    async def job():
+        await asyncio.gather(*(await_use([], lambda _: asyncio.sleep(0)) for _ in "ab"))
+        await await_use([], append)
+        await await_use([], append)
+
+    driver.deploy(job).finish()
+    assert [name for name in driver.names if name.startswith("$")] == []
