@@ -853,6 +853,20 @@ PROTECTIONS: Final = (
         "tests/projects/test_tenants.py::test_recorded_enqueue_belongs_to_its_schema",
     ),
     Protection(
+        "job threads: a pool's thread returns to its own schema",
+        "conf/job_schemas.py",
+        "stack.callback(connection.set_tenant, *_read_choice(connection))",
+        "pass",
+        "tests/projects/test_threads.py::test_code_that_chooses_a_schema_keeps_it",
+    ),
+    Protection(
+        "job threads: a shared connection stays open",
+        "db/transactions.py",
+        " and not connection.allow_thread_sharing",
+        "",
+        "tests/projects/test_threads.py::test_thread_leaves_a_connection_that_it_shares_open",
+    ),
+    Protection(
         "tenants: a missing schema fails the job",
         "conf/job_schemas.py",
         " or cursor.fetchone() is None",
