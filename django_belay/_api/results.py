@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 from asgiref.sync import sync_to_async
 
 from django_belay import conf
+from django_belay._api import reach
 from django_belay._api.boundary import running
 from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
@@ -160,7 +161,9 @@ def _poll(job_id: int, seen: Job | None) -> Job:
     """Read an awaited job or its continuation. ``seen`` is the row that the previous poll returned."""
     try:
         storage = storage_for_client().storage.pinned_to([seen] if seen else [])
-        return follow(storage, storage.get_job(seen.id)) if seen else get_latest(storage, job_id)
+        if seen:
+            return follow(storage, storage.get_job(seen.id))
+        return reach.check(get_latest(storage, job_id), job_id)
     except JobNotFound:
         _reject_uncommitted_job(job_id)
         raise

@@ -13,7 +13,7 @@ from django.utils import translation
 
 from django_belay import client, conf, failures
 from django_belay._actions import Item, Request, execute, find_dependents, plan
-from django_belay._api import divergences
+from django_belay._api import divergences, reach
 from django_belay._api.due_times import parse_new_deadline, resolve_timestamp
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.fork import describe_final_work, prepare_fork
@@ -596,7 +596,7 @@ def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) 
 
 def _filter_models(criteria: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
     """Return a queryset of the matching jobs, and the criteria that ``client.list_jobs()`` takes."""
-    jobs = filter_terms(failures.stored_jobs(), criteria.get("terms", ()))
+    jobs = filter_terms(reach.narrow_queryset(failures.stored_jobs()), criteria.get("terms", ()))
     stored = {name: value for name, value in criteria.items() if name not in ("terms", "auto_frozen", "tags")}
     if "auto_frozen" in criteria:
         jobs = jobs.auto_frozen()
