@@ -213,7 +213,7 @@ def test_another_tenants_job_is_not_found_by_id(project):
             with schema_context("north"):
                 handle = JobHandle(pk, state="ready")
                 return {{
-                    code: attempt(code, pk=pk, key=key, handle=handle).replace(str(pk), "ID").replace(key, "KEY")
+                    code: attempt(code, pk=pk, key=key, handle=handle).replace(key, "KEY").replace(str(pk), "ID")
                     for code in {BY_ID!r}.strip().splitlines()
                 }}
 
