@@ -118,7 +118,9 @@ ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
 FORCED = _step("$forced:<n>", "The failures and calls that a retry by ID passes over.", _HIDDEN)
 AGAIN = _step(
-    "$again:<n>:<record>", "A failure of a call that ran again after an accident or a snooze.", _HIDDEN
+    "$again:<n>:<record>",
+    "The failure of a call, or the result of a handler's step, that ran again after a retry by ID or a snooze.",
+    _HIDDEN,
 )
 ABORT = _step("$abort:<stage>", "A compensation, its withdrawal, or how its transaction ended.", _HIDDEN)
 UNDO = _step("$abort:call:@undo:<call>", "The undo of a `@step` call, stored before the call runs.", _HIDDEN)
@@ -134,7 +136,7 @@ GAP = _step("$sharing:gap", "A restored journal may lack some of the job's recor
 RAISED = _step("$sharing:raised:<step>", "A `ctx.step()` raised. Only 1.5 wrote it.", _HIDDEN, _NOT_FORKED)
 CALLBACK = _step(
     "$sharing:callback:<n>",
-    "A step's `on_commit()` callback failed or, with `:done`, then succeeded.",
+    "A step's `on_commit()` callback failed or, with `<step>:due` for `<n>`, is about to run. `:done` ends either.",
     _HIDDEN,
     _NOT_FORKED,
 )
@@ -191,7 +193,7 @@ CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job, and
 IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
 AWAITED = _signal("$awaited", "The children that a serial job, or its descendant, waits for.", _HIDDEN)
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
-STOPPED = _signal("$stopped", "Wakes the forks that wait for a replaced job or a cleanup job.", _HIDDEN)
+STOPPED = _signal("$stopped", "Wakes the jobs that wait for a replaced job or a cleanup job.", _HIDDEN)
 LAST_RUN = _signal("$last_run", "The events that give an overdue job one more run, or that run.", _HIDDEN)
 _signal("$committed", "When a replacing call was committed, as a place in the order of job IDs.", _HIDDEN)
 FOLLOWED = _signal(

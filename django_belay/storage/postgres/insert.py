@@ -12,6 +12,7 @@ from typing import Any
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.names import workflow_lock
 from django_belay.contract.notification import PokePolicy
+from django_belay.contract.state import is_terminal
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, JobNotFound, PayloadTooLarge
 from django_belay.records import succession
@@ -229,7 +230,9 @@ def insert_rows(
             elif error := check_holder(jobs[n], holder_id, holder_kind, now=now):
                 keyless = replace(jobs[n], unique_key=None, unique_mode=None)
                 pending[n] = _build_row(keyless) | {"state": "failed", "errors": [error]}
-            elif "next_key" in pending[n] and _must_succeed(run, jobs[n], holder_id, is_cancelled):
+            elif "next_key" in pending[n] and (
+                is_terminal(holder_state) or _must_succeed(run, jobs[n], holder_id, is_cancelled)
+            ):
                 pending[n] = _build_row(succession.make_successor(jobs[n]))
             else:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)

@@ -116,7 +116,9 @@ def crash_after_commit(main):
     return handle
 
 
-@pytest.mark.parametrize("main", [atomic_step, named_step, step_in_a_block, async_job])
+@pytest.mark.parametrize(
+    "main", [atomic_step, named_step, async_job, pytest.param(step_in_a_block, marks=pytest.mark.postgres)]
+)
 def test_crash_before_the_callback_freezes_the_job(main):
     handle = crash_after_commit(main)
     assert settle(handle) == "paused"

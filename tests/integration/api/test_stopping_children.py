@@ -182,7 +182,9 @@ def test_wait_that_finds_a_failure_at_once_counts():
     )
     handle.signal("over")
     drain(with_scheduled=True)
-    assert (handle.refresh().state, done) == ("failed", ["printer is down"])
+    assert (handle.refresh().state, done) == ("awaiting", ["printer is down"])
+    cancel(handle)
+    assert (handle.refresh().state, done) == ("cancelled", ["printer is down"])
 
 
 @pytest.mark.release

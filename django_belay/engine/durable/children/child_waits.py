@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime, timedelta
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.children.awaited_undos import wait_for_children
 from django_belay.engine.durable.children.child_jobs import ChildJobs, read_ids
 from django_belay.engine.durable.children.deadlocks import cancel_deadlocked
 from django_belay.engine.durable.children.failed_children import resume_cancelled, retry_failed
@@ -174,6 +175,7 @@ class ChildrenWait(Wait[list[JSON]]):
     def _load_outcomes(self, ids: Sequence[int]) -> bool:
         """Read the outcomes of these child jobs, and return true, if they have all finished."""
         job_run = self._job_run
+        self.signal, self.deadline, self.must_park = _get_signal(job_run), None, False
         if self._is_new and not self.is_contested:
             return False  # prepare_to_park() decides whether to check them.
         is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
@@ -194,11 +196,23 @@ class ChildrenWait(Wait[list[JSON]]):
                 return self._load_outcomes(ids)
         if retry_failed(job_run, self._spawns, outcomes):
             return self._load_outcomes(ids)
+        if self._awaits_undos([pk for pk, outcome in outcomes.items() if outcome.state != "succeeded"]):
+            return False
         self._outcomes |= outcomes
         if job_run.succeeded:  # The run keeps only the outcomes that no wait has used.
             for job_id in ids:
                 job_run.succeeded.pop(job_id, None)
         return True
+
+    def _awaits_undos(self, failed_ids: Sequence[int]) -> bool:
+        """Wait for a cleanup job of these children instead, if there is one. A cancelled job's own cleanup does so."""
+        job_run = self._job_run
+        if not failed_ids or self._steps.is_read_only or self._calls.cleanup.is_requested:
+            return False
+        wait = self._steps.retry(lambda: wait_for_children(job_run.services, job_run.run.job, failed_ids))
+        if wait:
+            self.signal, self.deadline, self.must_park = replace(wait, deadline=None), wait.deadline, True
+        return wait is not None
 
     def prepare_to_park(self, *, is_alone: bool) -> bool:
         last = _find_last_wait(self._job_run)

@@ -34,7 +34,7 @@ from .operations import atomic
 from .read import ReadOperations
 from .row import BLANK, Row, check_numbers, check_payloads, row_to_job
 from .steps import add_steps
-from .succession import find_holder
+from .succession import find_holder, follows_abort
 from .timestamps import floor_ms
 from .transaction import Transaction
 
@@ -203,7 +203,7 @@ class Inserter:
                 job = replace(job, unique_key=None, unique_mode=None)
             elif self._is_duplicate(job, duplicate.job_id):
                 return duplicate
-        if error is None and (holder is not None or succession.is_replacing(job)):
+        if error is None and (holder is not None or succession.is_replacing(job) or follows_abort(txn, job)):
             job = succession.make_successor(job)
         if job.cron_name is not None and job.cron_slot is not None:
             slot = (job.cron_name, floor_ms(job.cron_slot))

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from itertools import islice
 
 from django_belay.contract.error_entry import is_dismissed
+from django_belay.contract.job import NewJob
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import TERMINAL
 from django_belay.records import succession
-from django_belay.records.cleanup import is_unfinished_cleanup, list_cleanup_keys
+from django_belay.records.cleanup import NEEDED, is_unfinished_cleanup, list_cleanup_keys
+from django_belay.records.compensations import DECLARED
 from django_belay.records.lines import get_serial_key, is_successor
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import CALLS_SCOPE, FOLLOWED, REPLACED_SCOPE
@@ -29,6 +31,17 @@ def find_holder(txn: Transaction, key: str) -> Row | None:
     job_id = txn.find_key_holder(key)
     row = None if job_id is None else txn.find(job_id)
     return row if row and row["unique_key"] == key and row["state"] not in TERMINAL else None
+
+
+def follows_abort(txn: Transaction, job: NewJob) -> bool:
+    """Return whether the last job that has started with a call's key has ended, and may need a cleanup."""
+    if not succession.may_succeed(job) or job.workflow_id is not None:
+        return False
+    rows = map(txn.get, txn.indexes.finished.list_former_holders(str(job.unique_key)))
+    last = next((row for row in rows if row["started_at"] is not None), None)
+    if last is None or last["state"] not in RETRIABLE:
+        return False
+    return not txn.memory.get_step_keys(last["id"]).keys().isdisjoint((DECLARED, NEEDED))
 
 
 def advance_changed(txn: Transaction) -> None:

@@ -5,6 +5,7 @@
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
 -- A successor, whose key is next_key, counts as the holder before the job that has the call's key. A replacing call's
 -- row already has the successor's key, and gives the call's key as called_key. See records.succession.
+-- A plain call also gets the key's last job if that has ended and may need a cleanup (belay_x_jobs_key_idx).
 -- The holder of a slot counts as being of the same kind.
 -- A holder that has continued is identified by its first link, which is kept for as long as the job is.
 -- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
@@ -57,6 +58,16 @@ drawn AS MATERIALIZED (
       (SELECT j.id, j.state, g.kind, false FROM belay_jobs AS j
         WHERE g.looks_up AND g.cron_name IS NOT NULL AND j.cron_name = g.cron_name AND j.cron_slot = g.cron_slot
         LIMIT 1)
+      UNION ALL
+      (SELECT j.id, j.state, g.kind, false
+         FROM (SELECT j.id, j.state FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+                WHERE g.looks_up AND g.next_key IS NOT NULL AND g.called_key IS NULL AND g.workflow_id IS NULL
+                  AND j.unique_key = ANY (ARRAY[g.unique_key]) AND j.unique_mode || '' = 'incomplete'
+                  AND j.started_at IS NOT NULL
+                ORDER BY j.unique_key DESC, j.id DESC LIMIT 1) AS j
+        WHERE CASE WHEN j.state IN ('failed', 'cancelled') THEN
+          (SELECT true FROM belay_steps AS s
+            WHERE s.job_id = j.id AND s.name IN ('$abort:declared', '$cleanup:needed') LIMIT 1) END)
       LIMIT 1
     ) AS h ON g.unique_key IS NOT NULL OR g.cron_name IS NOT NULL
 ),
