@@ -114,4 +114,4 @@ def test_each_process_of_a_run_reads_the_key_once(project):
     # The worker process encrypts the log of an isolated job.
     assert (project.path / "key_calls").read_text() == "x" * 5
     assert [one["result"] for one in project.jobs()] == ["DE1"] * 4
-    assert project.python("print(any(b'DE1' in row.result for row in client.list_jobs()))") == "False"
+    assert project.python("print(any(b'DE1' in one.job.result for one in client.list_jobs()))") == "False"
