@@ -53,8 +53,8 @@ class Header:
         arguments: The fingerprint of each argument of a step. That of a ``ctx.step()`` has no ``call``.
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
         effects: What the step did to each argument that it changed or read from, other than ``changes``.
-        instances: For a call with new model instances, their ``InstanceFields``, which may be encrypted.
-        changes: The patches of the containers in the arguments, which may be encrypted. See ``argument_watch.py``.
+        instances: For a call with new model instances, their ``InstanceFields``.
+        changes: The patches of the containers in the arguments. See ``argument_watch.py``.
         has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
             Releases before 1.4 don't store it.
         observed: For a record that was written after the job observed its outcome: the name of the record that

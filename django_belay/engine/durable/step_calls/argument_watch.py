@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
-from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
+from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
@@ -196,9 +196,6 @@ class ArgumentWatch:
         effects = {key: one.find_effects(result, recorder.covered) for key, one in self.objects.items()}
         header.effects = {key: found for key, found in effects.items() if found}
         header.changes, self._changed = recorder.patches or None, recorder.changed
-        if header.changes and is_encrypted(self._job_run.job.input):
-            keys = self._job_run.services.options.encryption_keys
-            header.changes = encrypt(envelope.encode(header.changes), keys)
         for parameter, container in recorder.lost:
             # The result of `state = enrich(state)` takes the argument's place.
             if isinstance(container, list | dict | set) and self.objects[parameter] is not self._returned:
@@ -307,7 +304,7 @@ class ArgumentWatch:
         """Apply a header's changes, or return the parameter that lacks one."""
         if isinstance(changes, str):
             return changes
-        try:
+        try:  # Only 2.0 encrypted them on their own.
             patches = decrypt_if_needed(changes, self._job_run.services.options.encryption_keys)
         except InvalidInput:  # The key has been retired.
             return min(self.objects, default=None)
