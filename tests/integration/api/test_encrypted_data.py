@@ -382,8 +382,10 @@ def test_run_reads_its_key_once(is_async, caplog):
 
 @pytest.mark.parametrize("outage", ["unavailable", "unknown"])
 def test_resumed_job_without_its_key_continues_once_it_is_back(outage):
+    """Neither undoes its work. An unknown key freezes even a job that has no undo."""
+
     def order(ctx, iban: str):
-        charge(iban)
+        charge(iban) if outage == "unavailable" else ctx.step("charge", calls.append, "charge")
         ctx.sleep("nap", 5)
         return notify(iban) and iban
 
