@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -78,13 +77,12 @@ def is_exempt(block):
     steps = [one for one in block.members if one.duration is not None]
     is_cut = any(one.accident for one in steps)
     job_changes = any(one.job_changes for one in block.members)
+    step_changes = any(one.step_changes for one in steps)
+    if job_changes and step_changes:
+        return is_cut or block.pause in ("error", "kill")
     if block.members[0].place in ARGUMENTS:
         return job_changes and (is_cut or block.pause == "kill")
-    if not any(one.step_changes for one in steps):
-        return False
-    return (is_cut and block.kind == "threads") or (
-        job_changes and (is_cut or block.pause in ("error", "kill"))
-    )
+    return step_changes and is_cut and block.kind == "threads"
 
 
 class SdkError(Exception):
@@ -294,7 +292,6 @@ def play(store, clock, seed, is_correct):
 def test_replay_equals_the_first_run_or_freezes(store, one_owner, clock, seed):
     is_correct = seed % 3 == 0
     world, job = play(store, clock, seed, is_correct)
-    print(job.state, world.is_exempt, bool(world.problems), file=sys.stderr)
     where = f"{world.program}: {job.errors[-1:]}"
     assert job.state in (["succeeded"] if is_correct else ["succeeded", "paused"]), where
     assert not world.problems or (world.is_exempt and not is_correct), where

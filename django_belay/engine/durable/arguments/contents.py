@@ -52,6 +52,10 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
     cls = type(value)
     if cls in SCALARS:
         return [len(value), value[:_MAX_TEXT]] if cls in (str, bytes) and len(value) > _MAX_TEXT else value
+    if (cls is dict or cls is list) and (
+        not value or len(value) > room
+    ):  # A shortcut for the commonest case.
+        return f"{len(value)} items" if value else cls()
     if is_model(value):
         is_saved = not value._state.adding
         if is_saved and instances is not None:

@@ -83,7 +83,8 @@ class SharedData:
     @cached_property
     def hashes(self) -> dict[str, _Hash]:
         """The latest hash that earlier runs have recorded for each key. A retry by ID takes a new path, so it has none."""
-        history, hashes = self._steps.history, {}
+        history = self._steps.history
+        hashes: dict[str, _Hash] = {}
         for name in takewhile(history.steps.__contains__, (f"{DATA}{number}" for number in count(1))):
             self._records += 1
             record = read_value(history.steps[name])
