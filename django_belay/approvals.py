@@ -419,6 +419,8 @@ def _answer(
 
 def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None) -> str:
     """Return the end of the message that says why a request, by default the last, cannot be answered."""
+    if job.input == ERASED:
+        return f": it is {job.state} and its payload was erased"
     records = {record.name: record for record in steps}
     calls = [name.removeprefix(REQUEST) for name in records if name.startswith(REQUEST)]
     if not calls:
@@ -426,8 +428,6 @@ def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None
     call = calls[-1] if request_id is None else request_id
     if call not in calls:
         return f" {call!r}. Its latest request is {calls[-1]!r}"
-    if job.input == ERASED:
-        return f": it is {job.state} and its payload was erased"
     if answer := records.get(ANSWER + call):
         return f": {call!r} {describe_answer(answer.value)}"
     if is_terminal(job.state):

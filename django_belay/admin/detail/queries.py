@@ -209,7 +209,7 @@ def _events(job_id: int, page: HistoryPage, before: int | None) -> list[Any]:
     return list(events.order_by("-seq").values("seq", "inserted_at")[: EVENTS_PER_PAGE + 1])
 
 
-def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
+def _signals(job: Any, with_payloads: bool) -> Sequence[dict[str, Any]]:
     """Return the job's published value and the most recent signals in the scopes that it can read."""
     shared = (None, None) if job.is_erased else (job.workflow_id, job.await_scope)
     scopes = add_tenant_scopes(read_scopes(job.pk, *shared), get_schema(job.meta))

@@ -299,6 +299,8 @@ class Command(PrintingCommand):
         effects = describe_effects(sum(one.undos for one in written), sum(one.children for one in written))
         if effects and self.format == "text":
             self.stdout.write(f"In total, this {effects}.")
+        if isinstance(action, Erase) and not written:
+            arguments.warn(self.stderr, "No job matches.")
         self._advise(name, written)
         if missing := [item.job_id for item in written if item.state is None]:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")

@@ -158,7 +158,7 @@ def test_code_is_derived_from_reason(reason: str | None, code: str | None) -> No
     assert Controlled(job_id=1, state=None, reason=reason).code == code
 
 
-def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimClock) -> None:
+def test_erase_payload_keeps_steps_and_their_costs(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock, input={"secret": 1}, meta={"secret": 2})
     store.put_step(job.id, NewStep(name="s", value=b'"secret"', usd_micros=7), now=clock.now())
     store.append_event(job.id, {"secret": 3}, now=clock.now())

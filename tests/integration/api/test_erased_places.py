@@ -13,6 +13,7 @@ from django_belay import Chunk, Unique, Workflow, client, conf, job, schedules, 
 from django_belay._api.enqueue import JobBuilder, insert_many
 from django_belay.engine.enqueueing.tags import tag_enqueued
 from django_belay.testing import drain, override_belay, simulated_time
+from tests.app.tasks import task
 from tests.integration import markers
 from tests.integration.markers import find_markers, find_text
 
@@ -57,6 +58,17 @@ def test_a_dump_has_only_the_markers_that_must_stay(encrypted):
     assert (left.startswith("The scope 'markers' keeps its signals"), left in planned) == (True, True)
 
 
+@pytest.mark.release
+def test_every_erased_job_can_be_shown(admin_client):
+    markers.store_markers()
+    erase()
+    for handle in client.list_jobs():
+        out = StringIO()
+        call_command("belay_jobs", "show", str(handle.id), stdout=out)
+        page = admin_client.get(f"/admin/belay/job/{handle.id}/", follow=True)
+        assert (page.status_code, "MARK-scope-signal" in page.text + out.getvalue()) == (200, False)
+
+
 @job(kind="places.send", max_attempts=1)
 def send(ctx, address: str, then: str = ""):
     if then == "fail":
@@ -78,6 +90,10 @@ def bill(customer: int, address: str = ""): ...
 @job(kind="places.listener", unique="listener")
 def listener(ctx, address: str):
     ctx.receive()
+
+
+@task
+def deliver(address): ...
 
 
 def in_transaction():
@@ -109,6 +125,7 @@ ENQUEUES = {
     "pool": in_pool,
     "workflow": as_workflow,
     "message": lambda: listener.send("hello", input={"address": SECRET}),
+    "task": lambda: deliver.enqueue(SECRET),
     "its enqueue": lambda: send.enqueue(SECRET, "enqueue"),
     "its child": lambda: send.enqueue(SECRET, "spawn"),
     "failure": lambda: send.enqueue(SECRET, "fail"),
@@ -149,7 +166,7 @@ def offboard(ctx, pk: int):
 
 
 STARTS = {
-    **{way: lambda way=way: check_out.enqueue(7, way) for way in list(ENQUEUES)[:10]},
+    **{way: lambda way=way: check_out.enqueue(7, way) for way in list(ENQUEUES)[:11]},
     "async job": lambda: acheck_out.enqueue(7),
     "chunk": lambda: check_out_all.enqueue(7),
 }
@@ -325,6 +342,12 @@ def test_which_values_match(start, value, outcome):
     }
     assert [name for name in found if found[name]] == [outcome]
     assert ("ERROR" in output, handle.state == "cancelled") == (outcome == "listed", outcome == "erased")
+
+
+def test_a_search_that_matches_nothing_says_so():
+    out = StringIO()
+    call_command("belay_jobs", "erase", f"--search={SECRET}", stdout=out, stderr=out)
+    assert "No job matches." in out.getvalue()
 
 
 @pytest.mark.release
