@@ -125,6 +125,8 @@ class _Pass:
             found = {pk: job if job and reach.allows(job) else None for pk, job in found.items()}
             for pk, job in found.items():
                 result = Controlled(job_id=job.id, state=job.state) if job else Controlled.missing(pk)
+                if job and (refusal := reach.find_refusal(action, pk)):
+                    result, found[pk] = replace(result, reason=refusal), None
                 workflow_id = job.workflow_id if job else None
                 items[result.job_id] = Item(result=result, is_selected=is_selected, workflow_id=workflow_id)
             jobs = [job for job in found.values() if job and _may_change(action, job)]

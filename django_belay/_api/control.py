@@ -94,6 +94,8 @@ def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlle
     action = action.clean()
     write = writes.Control(check_id(job_id), action)
     reach.require_job(write.target)
+    if refusal := reach.find_refusal(action, write.target):
+        raise InvalidInput(f"{refusal}.", path="tree")
     _erase_extension_copies(action, [write.target])
     result = submit(write, lambda results: follow_up(action, results)[0], join=join)
     # An enqueue that follows in the same transaction must not be a duplicate of this job.

@@ -16,8 +16,10 @@ from django.utils.asyncio import async_unsafe
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.conf import tenants
+from django_belay.contract.actions import Action, Cancel
 from django_belay.contract.job import Job
 from django_belay.contract.names import parse_job_scope, parse_workflow_scope
+from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.deferred import list_pending_writes
 from django_belay.exceptions import InvalidInput, JobNotFound, WorkflowNotFound
@@ -91,6 +93,19 @@ def hides(job_id: int) -> bool:
 def require_job(job_id: int) -> None:
     if hides(job_id):
         raise JobNotFound(job_id)
+
+
+def find_refusal(action: Action, job_id: int) -> str | None:
+    """Return why the caller can't apply an action to a job that it reaches."""
+    if not (isinstance(action, Cancel) and action.tree and get_tenant()):
+        return None
+    from django_belay.storage.base.child_work import iter_descendants  # A project's start doesn't load it.
+
+    storage = storage_for_client().storage
+    below = iter_descendants(storage, [job]) if (job := find_job(storage, job_id)) else ()
+    if all(is_terminal(one.state) or allows(one) for one in below):
+        return None
+    return "a tree that has another tenant's job can be cancelled only in the public schema"
 
 
 def hides_workflow(workflow_id: str) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from django_belay import conf
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, Job, NewJob
@@ -10,8 +12,10 @@ from django_belay.exceptions import Unavailable
 from django_belay.records.approval_record import is_raw_answer
 from django_belay.records.encrypted_data import encrypt_value
 from django_belay.registry import registry
-from django_belay.storage.base import Storage
 from django_belay.storage.base.continuations import find_job
+
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
 
 
 def protect_message(target: int | str, payload: JSON, start: NewJob | None = None) -> JSON:

@@ -33,8 +33,7 @@ from django_belay.checks._callbacks import (
     check_options,
 )
 from django_belay.checks._decorators import check_decorators
-from django_belay.checks._tenants import check_tenants
-from django_belay.conf import _default_journal, exception_paths
+from django_belay.conf import _default_journal, exception_paths, tenants
 from django_belay.conf.removed import list_ignored
 from django_belay.contract.admission import Limits
 from django_belay.databases import ENGINE, INDEX, ROUTER
@@ -71,7 +70,10 @@ def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[chec
     ]
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
-        messages += check_tenants(config.postgres.database, databases or ())
+        if tenants.is_installed():
+            from django_belay.checks._tenants import check_tenants
+
+            messages += check_tenants(config.postgres.database, databases or ())
         messages += _check_foreign_keys()
         messages += _check_leftover_journals()
         messages += _drivers.check_psycopg()

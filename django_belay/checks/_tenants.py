@@ -16,7 +16,7 @@ MAX_SCHEMAS_SHOWN = 3
 
 def check_tenants(alias: str, databases: Collection[str]) -> Iterator[checks.CheckMessage]:
     """Check the database that stores the jobs. Query it only if it is among ``databases``."""
-    if not tenants.is_installed() or alias != tenants.get_alias():
+    if alias != tenants.get_alias():
         return
     if tenants.get_tenant_schema(connections[alias]) is not None:
         return  # "migrate" repeats the checks for each tenant.

@@ -19,7 +19,8 @@ from django_belay.records.reserved import SCHEMA_KEY
 
 
 def is_installed() -> bool:
-    return apps.is_installed("django_tenants")
+    apps.check_apps_ready()
+    return "django_tenants" in apps.app_configs  # apps.is_installed() searches all apps.
 
 
 def has_schemas() -> bool:

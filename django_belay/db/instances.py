@@ -37,11 +37,11 @@ def locate_instance(reference: dict[str, Any]) -> tuple[type[Model], str, dict[s
     )
 
 
-def load_instance(reference: dict[str, Any]) -> Model:
+def load_instance(reference: dict[str, Any], *, is_deleted: bool = False) -> Model:
     """Return the row as it is now. If it was deleted, return an instance that has only its primary key.
 
     A compensation may itself have deleted the row, and a replay must still get past that call.
     """
     model, database, key = locate_instance(reference)
-    instance: Model | None = model._base_manager.using(database).filter(**key).first()
+    instance = None if is_deleted else model._base_manager.using(database).filter(**key).first()
     return instance or model.from_db(database, list(key), list(key.values()))

@@ -127,4 +127,4 @@ class Hooks:
     django_values: DjangoValues | None = None
     find_block: Callable[[], WatchBlock | None] = lambda: None
     describe_instance: Callable[[Any], Any] = lambda instance: instance
-    load_instance: Callable[[Any], Any] = lambda reference: reference
+    load_instance: Callable[..., Any] = lambda reference, **_: reference

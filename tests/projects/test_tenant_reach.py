@@ -311,6 +311,34 @@ def test_public_and_shared_jobs_stay_in_reach(project):
 
 
 @both_storages
+def test_tenant_cannot_cancel_a_tree_with_another_tenants_job(project):
+    jobs = """
+    @job
+    def refund_all(ctx, schemas: list[str]):
+        for schema in schemas:
+            at(schema, ctx.spawn, schema, refund)
+        ctx.wait_signal("never")
+    """
+    tenant_site.create(project, JOBS + jobs)
+    project.python("""
+        pk, own = refund_all.enqueue(["north", "south"]).id, refund_all.enqueue(["north", "public"]).id
+        drain()
+        with schema_context("north"):
+            for code in (
+                "client.cancel(pk, tree=True)",
+                "committed(lambda: client.cancel(pk, tree=True))",
+                "bulk.cancel(bulk.where(ids=[pk]), tree=True)",
+                "command('belay_jobs', 'cancel', pk, '--tree', '--no-input')",
+            ):
+                attempt(code, pk=pk)
+                assert at("public", bulk.count, bulk.where(states=["awaiting"])) == 6, code
+            assert "only in the public schema" in attempt("client.cancel(pk, tree=True)", pk=pk)
+            assert client.cancel(own, tree=True)
+        assert bulk.count(bulk.where(states=["awaiting"])) == 3
+    """)
+
+
+@both_storages
 def test_tenant_reaches_what_its_transaction_has_enqueued(project):
     tenant_site.create(project, JOBS)
     project.python("""
@@ -455,4 +483,48 @@ def test_celery_and_django_tasks(project):
                 pass
             else:
                 raise AssertionError
+    """)
+
+
+@pytest.mark.parametrize("storage", ["postgres"])
+def test_celerys_remote_control_stays_in_the_tenant(project):
+    pytest.importorskip("celery")
+    project.write("shop/celery_app.py", CELERY_APP)
+    tenant_site.create(project, JOBS, CELERY={"APP": "shop.celery_app.app"})
+    project.python("""
+        from contextlib import suppress
+        from django.core.exceptions import SynchronousOnlyOperation
+        from django.db import DatabaseError
+        from shop.celery_app import add, app
+
+        def in_async_view(function):
+            async def view():
+                with suppress(SynchronousOnlyOperation):
+                    function()
+            sync(view)
+
+        def in_failed_transaction(function):
+            with transaction.atomic():
+                with suppress(DatabaseError):
+                    query("SELECT 1 / 0")
+                function()
+                transaction.set_rollback(True)
+
+        async def send_and_poll():
+            return add.delay(1, 2).state
+
+        assert sync(send_and_poll) == "PENDING"
+        results = {}
+        for way in in_async_view, in_failed_transaction:
+            for name, call in {"revoke": app.control.revoke, "purge": lambda _: app.control.purge()}.items():
+                task = at("south", add.delay, 1, 2)
+                at("north", way, lambda: call(task.id)), drain()
+                results[way.__name__, name] = task.state
+        for revoker in "north", "south", "public":
+            at(revoker, app.control.revoke, f"unsent {revoker}")
+            task = at("south", add.apply_async, (1, 2), task_id=f"unsent {revoker}")
+            results[revoker, "before"] = at("south", lambda: task.state)
+            drain()
+            results[revoker, "after"] = task.state
+        assert list(results.values()) == [*["SUCCESS"] * 4, "PENDING", "SUCCESS", *["REVOKED"] * 4], results
     """)

@@ -120,10 +120,15 @@ def test_equal_calls_in_two_schemas_are_told_apart(project):
 
 def test_undo_does_not_run_elsewhere_if_its_schema_is_gone(project):
     jobs = """
-    @job
+    @step
+    def revoke_both():
+        revoke("first"), revoke("second")
+
+    @job(max_attempts=2, backoff=[0])
     def trial(ctx):
         with schema_context("south"):
             grant("late")
+        ctx.on_abort(revoke_both)
         ctx.wait_signal("paid")
     """
     tenant_site.create(project, JOBS + jobs)
@@ -131,5 +136,45 @@ def test_undo_does_not_run_elsewhere_if_its_schema_is_gone(project):
     project.sql("DROP SCHEMA south CASCADE")
     project.python(f"get_job({job_id}).cancel()")
     project.work()
-    assert project.notes() == []
+    assert project.notes() == ["first public", "second public"]
     assert "cannot run in its schema 'south'" in str(project.jobs()[-1]["errors"])
+
+
+def test_cleanup_resumes_after_an_undo_has_deleted_the_tenant(project):
+    jobs = """
+    from django.db import models
+
+    class Plan(models.Model):  # Only the tenant has its table.
+        class Meta:
+            app_label, managed = "shop", False
+
+    @step
+    def refund():
+        Path("is up").read_text()
+        note_schema("refund")
+
+    @step
+    def drop_tenant():
+        query("DROP SCHEMA south CASCADE")
+
+    @step
+    def unsubscribe(plan: Plan):
+        note_schema("unsubscribe")
+
+    @job(max_attempts=1)
+    def provision(ctx):
+        ctx.on_abort(refund), ctx.on_abort(drop_tenant)
+        with schema_context("south"):
+            ctx.on_abort(unsubscribe, Plan.objects.get()), ctx.on_abort(revoke_later, "async")
+            grant("admin")
+        ctx.fail("Declined.")
+    """
+    tenant_site.create(project, JOBS + jobs)
+    project.sql("CREATE TABLE south.shop_plan AS SELECT 1 id")
+    project.python("""
+        provision.enqueue(), drain()
+        Path("is up").touch()
+        assert client.list_jobs()[0].retry()
+        drain()
+    """)
+    assert project.notes() == ["admin south", "async south", "unsubscribe south", "refund public"]

@@ -173,7 +173,8 @@ def test_schedule_names_its_schema_and_keeps_it(project):
             put("site", priority=1)
             handles = [schedules.run_now(name) for name in ("digest", "site", "all")]
             drain()
-            client.fork(handles[0].id)
+            with schema_context("public"):
+                client.fork(handles[0].id)
             drain()
             print(connection.schema_name)
     """).splitlines()

@@ -77,7 +77,6 @@ WAYS = """
         "Thread.context": lambda work: join(threading.Thread(target=copy_context().run, args=[work])),
         "Thread.Thread": lambda work: OWN["Thread"](lambda: OWN["Thread"](work)),
         "Thread.executor": lambda work: OWN["Thread"](lambda: OWN["executor.submit"](work)),
-        "daemon": lambda work: join(threading.Thread(target=work, daemon=True)),
         "Timer": lambda work: join(threading.Timer(0, work)),
         "executor.submit": lambda work: executor(lambda pool: pool.submit(work).result()),
         "executor.map": lambda work: executor(lambda pool: list(pool.map(lambda _: work(), [1]))),
@@ -219,6 +218,72 @@ def test_threads_of_other_kinds_of_job_run_in_its_schema(project):
     assert sorted(project.notes()) == sorted(notes * 4)
 
 
+def test_daemon_does_not_keep_the_schema_of_its_first_job(project):
+    jobs = """
+    import queue
+
+    @functools.cache
+    def get_audit_log():
+        entries = queue.Queue()
+
+        def write():
+            while True:
+                note_schema(entries.get()), entries.task_done()
+
+        threading.Thread(target=write, daemon=True).start()
+        return entries
+
+    @job(max_attempts=1)
+    def audit(name: str):
+        get_audit_log().put(name), get_audit_log().join()
+    """
+    tenant_site.create(project, WAYS + SCHEMAS + jobs)
+    project.python("""
+        for schema in "north", "south", "public":
+            with schema_context(schema):
+                audit.enqueue(schema), drain()
+    """)
+    assert project.notes() == ["north public False", "south public False", "public public False"]
+
+
+@both_storages
+@pytest.mark.parametrize("app", ["celery", "tenant_schemas_celery.app"])
+def test_synchronous_send_on_an_event_loop_keeps_the_jobs_schema(project, app):
+    jobs = f"""
+    from django.core.exceptions import SynchronousOnlyOperation
+    from {app} import {"Celery" if app == "celery" else "CeleryApp"} as App
+
+    app = App(broker="memory://")
+
+    @app.task
+    def task(name):
+        note_schema(name)
+
+    async def send(name):
+        task.delay(name)
+        with schema_context("south"):
+            task.delay(name + " chosen")
+        try:
+            enqueued.enqueue(name + " job")
+        except SynchronousOnlyOperation:
+            await enqueued.aenqueue(name + " job")
+
+    @job(max_attempts=1)
+    async def on_loop():
+        await send("async")
+
+    @job(max_attempts=1)
+    def under_run():
+        asyncio.run(send("run"))
+    """
+    tenant_site.create(project, WAYS + SCHEMAS + jobs, CELERY={"APP": "shop.jobs.app"})
+    project.python("with schema_context('north'): on_loop.enqueue(), under_run.enqueue()")
+    run(project, "drain")
+    assert sorted(project.notes()) == [
+        f"{name} {rest} True" for name in ("async", "run") for rest in ("chosen south", "job north", "north")
+    ]
+
+
 def test_code_that_chooses_a_schema_keeps_it(project):
     jobs = """
     def enter(schema):
@@ -305,6 +370,7 @@ CONNECTIONS = """
         for way, hand_over in (OWN | SHARED).items():
             hand_over(lambda: connect(way))
         OWN["Thread"](lambda: connect("failure", fails=True))
+        join(threading.Thread(target=connect, args=["daemon"], daemon=True))
 
     @job(max_attempts=1, serial="all")
     async def every_async_way():
@@ -313,7 +379,7 @@ CONNECTIONS = """
 
     @job(max_attempts=1, serial="all")
     def report():
-        own = [*OWN, "failure", "async.Thread", "async.anyio"]
+        own = [*OWN, "failure", "daemon", "async.Thread", "async.anyio"]
         deadline = time.monotonic() + 10
         while list_open(own) and time.monotonic() < deadline:  # Some pools don't wait for their threads.
             time.sleep(0.02)

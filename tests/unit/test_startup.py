@@ -85,6 +85,7 @@ def report() -> dict[str, list[str]]:
 def test_site_loads_no_code_that_only_runs_or_displays_jobs(report: dict[str, list[str]]) -> None:
     assert [name for name in report["storage"] if name.startswith(RUNNING + DISPLAYING)] == []
     assert [name for name in report["site"] if name.endswith(".views")] == []
+    assert {"checks._tenants", "conf.job_schemas"}.isdisjoint(report["site"])
     assert "storage.base.protocol" not in report["site"]  # It imports every part of the storage's interface.
 
 

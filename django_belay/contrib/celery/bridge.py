@@ -22,6 +22,7 @@ from django.utils.translation import gettext_lazy
 
 from django_belay import conf
 from django_belay._api.cron_job import HostedSchedule
+from django_belay.conf import tenants
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import Awaiting
@@ -83,6 +84,13 @@ class Bridge(Extension):
         embedded.install(self.app)
         broker.install(self.app)
         _compat.extend_component(self.app, "control", ControlMixin)
+        if tenants.is_installed():
+            from django_belay.conf.job_schemas import show_schema_to_loop
+
+            # A task can be sent from an event loop. tenant-schemas-celery reads the schema in its override of this.
+            self.app.send_task = show_schema_to_loop()(
+                lambda *args, **options: type(self.app).send_task(self.app, *args, **options)
+            )
         if not self.settings.is_partial:
             _compat.replace_missing_backend(self.app, RESULT_BACKEND)
         registry.extensions.append(self)

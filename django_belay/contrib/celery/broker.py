@@ -18,7 +18,7 @@ from kombu.transport.virtual.base import queue_declare_ok_t
 from django_belay._compat.django import is_test_run
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.control import purge_tasks
-from django_belay.contrib.celery.current import call_with_usable_connection
+from django_belay.contrib.celery.current import call_in_reach
 from django_belay.contrib.celery.inspection import find_due_tasks
 from django_belay.contrib.celery.routing import get_settings, is_bridged
 from django_belay.utils.log import get_logger
@@ -76,7 +76,7 @@ def _declare(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    count_jobs = partial(call_with_usable_connection, lambda: find_due_tasks(app, queue).count())
+    count_jobs = partial(call_in_reach, lambda: find_due_tasks(app, queue).count())
     try:
         status = declare(queue, passive, *args, **kwargs)
     except ChannelError:  # The broker may not have the queue. Redis has none that is empty.

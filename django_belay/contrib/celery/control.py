@@ -17,11 +17,12 @@ from django_belay import conf
 from django_belay._api import control, reach
 from django_belay.bulk import BATCH
 from django_belay.contract.actions import Cancel, Reschedule
-from django_belay.contract.job import Job
+from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import inspection, unique_key
-from django_belay.contrib.celery.current import call_with_usable_connection, find_job, with_storage
+from django_belay.contrib.celery.current import call_in_reach, find_job, is_from_another_tenant, with_storage
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import get_settings
+from django_belay.records.reserved import SCHEMA_KEY
 from django_belay.storage.base import Storage
 from django_belay.utils.log import get_logger
 
@@ -75,7 +76,7 @@ class ControlMixin:
             names = [name for name in workers if not pattern or match(name, pattern, matcher)]
             for name in names[: limit or None]:
                 answer = partial(inspection.answer, self.app, workers[name], command, values)
-                replies.append({name: revoked or call_with_usable_connection(answer)})
+                replies.append({name: revoked or call_in_reach(answer)})
                 if callback is not None:
                     callback(replies[-1])
         missing = (limit or len(destination or ())) - len(replies) if limit or destination else None
@@ -99,8 +100,15 @@ class ControlMixin:
         number = int(process_signals.signum(values.get("signal") or "SIGTERM")) if terminates else None
         backend = self.app.backend
         has_results = not isinstance(backend, DisabledBackend)
+        tenant = reach.get_tenant()
         for one_id in ids:
-            is_waiting = with_storage(partial(_revoke, task_id=one_id, signal_number=number))
+            payload: dict[str, JSON] = {"signal": number}
+            if tenant and (job := with_storage(partial(find_job, task_id=one_id))):
+                if not reach.allows(job):
+                    continue
+            elif tenant and find_revocation(one_id) in (None, {**payload, SCHEMA_KEY: tenant}):
+                payload[SCHEMA_KEY] = tenant  # Another tenant's task may get this ID.
+            is_waiting = with_storage(partial(_revoke, task_id=one_id, payload=payload))
             if is_waiting and has_results and backend.get_state(one_id) in (states.PENDING, states.RETRY):
                 backend.mark_as_revoked(one_id, reason="revoked")
         return {
@@ -108,12 +116,10 @@ class ControlMixin:
         }
 
 
-def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> bool:
+def _revoke(storage: Storage, *, task_id: str, payload: JSON) -> bool:
     """Mark a task as revoked, and return whether it is waiting to run."""
     now = conf.clock().now()
-    if reach.get_tenant() and (job := find_job(storage, task_id)) and not reach.allows(job):
-        return False
-    storage.put_signal(unique_key(task_id), REVOKED, {"signal": signal_number}, now=now)
+    storage.put_signal(unique_key(task_id), REVOKED, payload, now=now)
     job = find_job(storage, task_id)
     if job is None:
         return not get_settings().is_partial
@@ -131,7 +137,7 @@ def purge_tasks(app: Celery, queue: str) -> int:
             count += sum(result.done and result.state == "cancelled" for result in results)
         return count
 
-    return call_with_usable_connection(cancel)
+    return call_in_reach(cancel)
 
 
 def report_cancellation(task: Task, job: Job) -> None:
@@ -157,6 +163,13 @@ def stores_errors(task: Task, request: Context | dict[str, Any]) -> bool:
 def find_revocation(task_id: str) -> dict[str, Any] | None:
     signal = with_storage(lambda storage: storage.find_signal([unique_key(task_id)], REVOKED))
     return None if signal is None else dict(signal.payload)
+
+
+def clear_foreign_revocation(task_id: str, job: Job) -> bool:
+    """Delete a revocation that another tenant made before the task was sent, and return whether there was one."""
+    if is_foreign := is_from_another_tenant(find_revocation(task_id), job):
+        clear_revocation(task_id)
+    return is_foreign
 
 
 def clear_revocation(task_id: str) -> None:

@@ -9,7 +9,9 @@ from typing import Any
 from uuid import UUID
 
 from django_belay import conf
+from django_belay._api import reach
 from django_belay._compat.cpython import find_running_loop
+from django_belay.conf.tenants import use_schema
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
@@ -18,6 +20,7 @@ from django_belay.db.transactions import call_in_thread
 from django_belay.engine.contexts.sync_context import JobContext, get_job_run
 from django_belay.engine.outage import retry_during_outage
 from django_belay.exceptions import JobNotFound
+from django_belay.records.tenancy import get_schema
 from django_belay.storage.base import Storage
 
 #: The first 32 bits of the task IDs that are derived from jobs.
@@ -91,6 +94,18 @@ def call_with_usable_connection[T](function: Callable[[], T]) -> T:
         if not caller.has_failed() or caller.count_test_blocks():
             return function()
     return call_in_thread(function).result()
+
+
+def call_in_reach[T](function: Callable[[], T]) -> T:
+    """Like ``call_with_usable_connection()``, for a function that must find only the jobs of the caller's tenant."""
+    tenant = reach.get_tenant()
+    return call_with_usable_connection(use_schema(tenant)(function) if tenant else function)
+
+
+def is_from_another_tenant(payload: JSON, job: Job) -> bool:
+    """Return whether a tenant has stored something under the task ID that another tenant's job now has."""
+    schemas = {get_schema(payload), get_schema(job.meta)}
+    return None not in schemas and len(schemas) > 1
 
 
 def get_callers_transaction() -> CallersTransaction:

@@ -28,6 +28,7 @@ from django_belay.contrib.celery.current import (
     call_with_usable_connection,
     current_task_run,
     find_job,
+    is_from_another_tenant,
     with_storage,
 )
 from django_belay.engine.run import expect_result
@@ -102,6 +103,8 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
         if not stored.get("overrides_job") and job is not None and _has_result(job):
             return dict(self.decode_result(job.result))
         meta = self.decode_result(_data(stored)) if stored.get("data") else {"status": states.PENDING}
+        if meta["status"] == states.REVOKED and job is not None and is_from_another_tenant(stored, job):
+            meta = {"status": states.PENDING}
         if not stored.get("overrides_job") and job is not None and meta["status"] not in self.READY_STATES:
             meta = _describe_stopped_job(job) or meta
         return {"result": None, **meta}
@@ -186,10 +189,10 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
 
 def _is_hidden(key: str, job: Job | None, stored: dict[str, Any]) -> bool:
     """Return whether a task or group is another tenant's. Without a job, it belongs to the schema that stored it."""
-    run, tenant = current_task_run.get(), reach.get_tenant()
-    if tenant is None or (run is not None and run.task_id == key):
+    run, owner = current_task_run.get(), get_schema(stored)
+    if run is not None and run.task_id == key:
         return False
-    return not reach.allows(job) if job else get_schema(stored) not in (None, tenant)
+    return not reach.allows(job) if job else owner is not None and reach.get_tenant() not in (None, owner)
 
 
 def _data(stored: dict[str, Any]) -> str | bytes:

@@ -20,7 +20,13 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import DIFFERENCE
 from django_belay.contrib.celery import _compat, recorded_sends, unique_key
 from django_belay.contrib.celery.canvas import CHORD_UNLOCK
-from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation, stores_errors
+from django_belay.contrib.celery.control import (
+    REVOKED,
+    clear_foreign_revocation,
+    clear_revocation,
+    find_revocation,
+    stores_errors,
+)
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, load_json, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
@@ -309,7 +315,7 @@ class TaskRunner:
         )
         if result == "lease_lost":
             raise LeaseLost
-        return result == "marked"
+        return result == "marked" or (clear_foreign_revocation(task_id, context.job) and self._record_start())
 
     def _record(self, name: str, message: Message | None = None) -> None:
         if self._context.kind == CHORD_UNLOCK and message is None:

@@ -92,8 +92,9 @@ def _patch() -> None:
             is_daemon = starter.is_daemon or cpython.is_declared_daemon(self)
             starters[self] = starter._replace(is_daemon=is_daemon)
         if self.ident is None and not self.name.startswith("belay-"):  # The engine's threads serve all jobs.
-            bind = _hooks.bind_schema
-            run = bind(self.run) if bind and not is_pool_thread(self) else self.run
+            run = self.run
+            if _hooks.bind_schema and not (is_pool_thread(self) or cpython.is_declared_daemon(self)):
+                run = _hooks.bind_schema(run)  # The others may go on to serve other tenants.
             # It must be a method, because Sentry's wrapper passes the thread to the underlying function.
             vars(self)["run"] = MethodType(partial(_run, run), self)
         thread_start(self)

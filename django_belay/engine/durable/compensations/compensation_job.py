@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -25,7 +26,7 @@ from django_belay.engine.durable.compensations.settlement import settle
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import report_child_work
 from django_belay.engine.services import Services
-from django_belay.exceptions import Cancel, Snooze
+from django_belay.exceptions import Cancel, ConfigurationError, Snooze
 from django_belay.inputs import InputCodec
 from django_belay.records.child_work import list_spawns
 from django_belay.records.cleanup import COMPENSATING, RETRIED_REASON, Cancellation
@@ -59,9 +60,16 @@ def _compensate(**_input: Any) -> None:
         declarations, steps = job_run.steps.retry(partial(_take_over, job_run))
     job_run.follow_url_rule(read_rules(steps) or ())  # An undo sees the URLs that its step saw.
     recorded = get_recorded(steps)
-    for declaration in declarations:
-        with job_run.services.hooks.enter_schema(get_declared_schema(declaration)):
-            call = resolve(job_run.services, declaration, recorded)
+    for index, declaration in enumerate(declarations):
+        with ExitStack() as stack:
+            services = job_run.services
+            try:
+                stack.enter_context(services.hooks.enter_schema(get_declared_schema(declaration)))
+            except ConfigurationError:
+                if index >= _count_finished(job_run):
+                    raise
+                services = _without_rows(services)  # The call is only replayed, so it needs no tenant.
+            call = resolve(services, declaration, recorded)
             if isinstance(call, Mismatch):
                 raise job_run.calls.mismatch(call.error, call.difference)
             function = partial(call.step, **call.arguments)
@@ -69,6 +77,18 @@ def _compensate(**_input: Any) -> None:
                 async_to_sync(_await)(function)
             else:
                 function()
+
+
+def _count_finished(job_run: DurableRun) -> int:
+    """Return the number of compensations that have a result. They run one at a time, so these are the first."""
+    history = job_run.steps.history
+    calls = {header.call for header in history.calls.values() if header.parents in ((), (header.call,))}
+    return len(calls & history.steps.keys())
+
+
+def _without_rows(services: Services) -> Services:
+    load = partial(services.hooks.load_instance, is_deleted=True)
+    return replace(services, hooks=replace(services.hooks, enter_schema=nullcontext, load_instance=load))
 
 
 def load_undos(services: Services, kind: str) -> None:
