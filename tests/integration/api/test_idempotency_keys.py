@@ -469,7 +469,7 @@ def test_asking_for_a_key_does_not_cancel_a_step_halfway():
         send("a")
 
     unanswered.clear()
-    assert (start(lambda: cancel_and_charge()).refresh().state, sent()) == ("cancelled", ["a1"])
+    assert (start(lambda: [cancel_and_charge(), do("next")]).refresh().state, sent()) == ("cancelled", ["a1"])
 
 
 def test_fork_has_new_keys():

@@ -126,7 +126,8 @@ def find_loaded(paths: Collection[str]) -> dict[str, type]:
     """Return the newest class of each of an exception's paths. Unlike ``_find_classes()``, this reads few others."""
     names, found = {path.partition(":")[2] for path in paths}, list[type]([Exception])
     for base in found:
-        named = (cls for cls in type.__subclasses__(base) if cls.__qualname__ in names)
+        subclasses: list[type] = type.__subclasses__(base)
+        named = (cls for cls in subclasses if cls.__qualname__ in names)
         found += (cls for cls in named if _path(cls) in paths and "_belay_stored" not in vars(cls))
     return {_path(cls): cls for cls in found}
 
