@@ -71,7 +71,7 @@ def test_the_undo_of_an_earlier_child_comes_first(clock, way):
     elif way != "fail":
         first.cancel(tree=True)
     drain()
-    assert first.refresh().state in ("failed", "cancelled")
+    assert first.refresh().state == ("awaiting" if way == "fail" else "cancelled")
     upload.enqueue(2)
     drain(with_scheduled=True)
     assert done == ["index 1", "unindex 1", "index 2"]
