@@ -61,6 +61,7 @@ nav:
       - how-to/workers.md
       - how-to/changing-code.md
       - how-to/upgrading.md
+      - how-to/upgrading-older.md
       - how-to/monitoring.md
       - how-to/commands.md
       - how-to/tags.md
@@ -128,7 +129,6 @@ plugins:
         how-to/messages.md: how-to/signals.md
         how-to/move-to-postgresql.md: how-to/journal.md
         how-to/serial.md: how-to/keys.md
-        how-to/upgrading-older.md: how-to/upgrading.md
         patterns/fan-out.md: how-to/child-jobs.md
         reference/admin.md: how-to/admin.md
         reference/approvals.md: how-to/approvals.md

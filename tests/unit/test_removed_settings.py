@@ -46,7 +46,7 @@ def test_any_other_value_is_an_error_that_names_the_upgrade_step(key, value):
 
 
 def test_each_step_is_a_section_of_the_upgrade_guide():
-    guide = (ROOT / "docs/how-to/upgrading.md").read_text(encoding="utf-8").replace("`", "")
+    guide = (ROOT / "docs/how-to/upgrading-older.md").read_text(encoding="utf-8").replace("`", "")
     assert [key for key, removed in REMOVED.items() if f"# {removed.step}\n" not in guide] == []
 
 

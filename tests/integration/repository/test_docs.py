@@ -130,7 +130,7 @@ def test_invalid_code_example_is_detected(tmp_path: Path, block: str, error: str
 
 
 # The internals name private functions, and the upgrade guide names what was removed.
-GUIDES = [page for page in PAGES if page.parent.name != "internals" and page.name != "upgrading.md"]
+GUIDES = [page for page in PAGES if page.parent.name != "internals" and not page.name.startswith("upgrading")]
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)

@@ -30,5 +30,8 @@ def test_upgrading(guide, project):
     assert (project.path / "static/django_belay/admin.css").exists()
     assert guide("add.enqueue().result(timeout=90)") == 3
 
+
+def test_upgrading_older(guide):
+    guide.open("upgrading-older.md", jobs=JOBS)
     guide.run_next()  # The replacement for asyncio.wait_for().
     assert guide("asyncio.run(wait_for(asyncio.sleep(0, 'done'), 60))") == "done"
