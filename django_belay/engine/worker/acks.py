@@ -88,7 +88,7 @@ class AckWriter:
         self._outage_backoff = ExponentialBackoff(0.1, 5.0)
         self._contention_backoff = ExponentialBackoff(0.02, 5.0)
         self._retry_at = 0.0
-        self._is_retry_pending = False  # Whether earlier acks are delayed while a new group is written.
+        self._is_retry_pending = False  # Whether some delayed acks already wait for _retry_at.
         self._is_down = False
         self._is_disk_full = False
         self._deferred: list[Ack] = []
@@ -287,6 +287,7 @@ class AckWriter:
         """Schedule the next try of the delayed acks. New failures must not keep postponing it."""
         due = time.monotonic() + seconds
         self._retry_at = min(self._retry_at, due) if self._is_retry_pending else due
+        self._is_retry_pending = True
 
     def _mark_written(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
         # Stale acks are discarded silently (§7).

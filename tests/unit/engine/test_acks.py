@@ -15,7 +15,7 @@ from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.engine.logs.log_writer import LogWriter
-from django_belay.engine.worker.acks import AckWriter
+from django_belay.engine.worker.acks import LOG_PAUSE_S, AckWriter
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.testing.clock import SimClock
@@ -291,6 +291,19 @@ def test_further_locked_rows_do_not_postpone_a_retry(make_acks: MakeAcks, storag
     with mock.patch("time.monotonic", side_effect=chain([retry_at - 1], repeat(retry_at + 1))):
         acks.run_once()  # The retry becomes due during this write.
     assert acks._retry_at == retry_at
+
+
+def test_locked_row_does_not_postpone_the_retry_of_a_log(make_acks: MakeAcks, storage: FakeStorage) -> None:
+    acks = make_acks()
+    acks._contention_backoff = ExponentialBackoff(600, 600)
+    storage.locked = {2}
+    put(acks, 1, 2)
+    with (
+        mock.patch.object(acks.logs, "write_closed", return_value={1}),
+        mock.patch("time.monotonic", return_value=100.0),
+    ):
+        acks.run_once()
+    assert acks._retry_at == 100.0 + LOG_PAUSE_S
 
 
 def test_single_locked_row_is_not_an_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
