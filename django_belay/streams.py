@@ -20,7 +20,7 @@ from django_belay import conf
 from django_belay._api import control, reach
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import arun_due_jobs, check_seconds, this_thread
-from django_belay.contract.encryption import is_encrypted_data, remember_keys
+from django_belay.contract.encryption import Key, remember_keys
 from django_belay.contract.job import Event, Job, Signal
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import State, is_terminal
@@ -172,7 +172,7 @@ class _Reader:
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
-        self._is_allowed = reach.is_unlimited.get()  # A view's stream is read after the view has returned.
+        self._is_unlimited = reach.is_unlimited.get()  # A view's stream is read after the view has returned.
         self._job: Job | None = None
         # The first job's number in its series, and what is added to the sequence numbers of the current job.
         self._first_number = self._offset = 0
@@ -184,9 +184,9 @@ class _Reader:
     @releasing_connections()
     def read(self, row: Job | None = None) -> Page:
         """Return the next page. The first call can take the job's current row, to avoid reading it again."""
-        storage, self._keys = storage_for_client().storage, remember_keys(conf.get().encryption_keys)
+        storage, keys = storage_for_client().storage, remember_keys(conf.get().encryption_keys)
         if self._job is None:
-            get_row = storage.get_job if self._is_allowed else control.get_row
+            get_row = storage.get_job if self._is_unlimited else control.get_row
             self._job = row = row or get_row(self.job_id)
             self._first_number, _ = read_link(self._job)
             self._inherited = read_inherited_value(self._job)
@@ -197,11 +197,15 @@ class _Reader:
             if state != self._job.state:
                 self._job = pinned.get_job(self._job.id)
             events = pinned.list_events(self._job.id, after=max(self._after - self._offset, 0), limit=PAGE)
-            if events := [self._decrypt(replace(event, seq=event.seq + self._offset)) for event in events]:
+            events = [
+                replace(one, seq=one.seq + self._offset, payload=decrypt_value(one.payload, keys))
+                for one in events
+            ]
+            if events:
                 self._after = events[-1].seq
             if not (is_terminal(state) and has_continued(self._job)):
                 is_last = is_terminal(state) and len(events) < PAGE
-                return Page(events, state, is_last, self._read_published(pinned, self._job))
+                return Page(events, state, is_last, self._read_published(pinned, self._job, keys))
             if events:
                 return Page(events, state, is_last=False)
             self._job = self._find_next(self._job)
@@ -224,21 +228,14 @@ class _Reader:
                 job = previous
         return job
 
-    def _read_published(self, storage: Storage, job: Job) -> Signal | None:
+    def _read_published(self, storage: Storage, job: Job, keys: list[Key]) -> Signal | None:
         if not self._reads_published:
             return None
         inherited, self._inherited = self._inherited, None
         if published := storage.find_signal([job_scope(job.id)], STATE_SIGNAL, newer_than=self._published_at):
             self._published_at = published.inserted_at
         signal = published or inherited
-        return signal and self._decrypt(signal)
-
-    def _decrypt[T: (Event, Signal)](self, row: T) -> T:
-        return (
-            replace(row, payload=decrypt_value(row.payload, self._keys))
-            if is_encrypted_data(row.payload)
-            else row
-        )
+        return signal and replace(signal, payload=decrypt_value(signal.payload, keys))
 
 
 class _PollInterval:

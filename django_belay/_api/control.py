@@ -226,7 +226,7 @@ def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferre
     client, scope = storage_for_client(), reach.require_scope(_resolve_scope(write.target))
     if isinstance(write.target, str):
         write = replace(write, target=scope)
-    if isinstance(write.target, int):
+    else:
         write = replace(write, payload=protect_signal(write.target, write.name, write.payload))
     if join or not can_join():
         woken = submit(write, list, join=join)

@@ -139,19 +139,6 @@ def window_start(now: datetime, period_s: int) -> int:
     return math.floor(now.timestamp()) // period_s * period_s
 
 
-def admit_under_global_limit(limit: int, running: int, *, demand: int) -> int:
-    """Return how many jobs, up to ``demand``, the global concurrency limit allows to be claimed.
-
-    ``running`` is the number of running jobs in the queue, or with one partition key, whose lease has not expired.
-    """
-    return max(0, min(demand, limit - running))
-
-
-def admit_under_rate(rate: Rate, used: WindowUsage, *, demand: int, now: datetime) -> int:
-    """Return how many jobs, up to ``demand``, the rate limit allows to be claimed now."""
-    return min(demand, rate.get_room(units_spent(rate, used, now=now)))
-
-
 def units_spent(rate: Rate, used: WindowUsage, *, now: datetime) -> int:
     """Return the units used in the sliding window, weighting the previous window by its overlap."""
     return used.current + round_half_away(used.previous * window_overlap(now, rate.period_s))

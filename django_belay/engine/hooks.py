@@ -68,7 +68,8 @@ class Hooks:
         thread_ended: Closes the calling thread's connections.
         user_thread_ended: Like ``thread_ended``, for a thread that is not the engine's.
         bind_schema: With django-tenants, returns a function that another thread can call in the calling job's schema.
-        get_schema: With django-tenants, returns the name of that schema, which ``enter_schema`` takes.
+        get_schema: With django-tenants, returns the name of the calling job's schema.
+        enter_schema: Switches to a schema that ``get_schema`` has returned.
         job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
             duration. ``sys.exception()`` is the exception that ended the attempt.
         wants_start: Whether ``job_started`` has any effect. If not, an async job starts without a thread.

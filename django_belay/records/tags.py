@@ -54,23 +54,23 @@ def has_part(tags: Tags, wanted: TagDigests) -> bool:
     )
 
 
-def as_enqueuers(digest: str) -> str:
+def _add_enqueuer_suffix(digest: str) -> str:
     """Return the form that a digest has in the jobs that its job enqueues."""
     return digest if digest == SEVERAL_TAGS else digest.removesuffix(ENQUEUER_TAG) + ENQUEUER_TAG
 
 
 def with_enqueued(wanted: TagDigests) -> TagDigests:
     """Return a search that also finds the jobs that the matching ones have enqueued."""
-    return {name: [*digests, *map(as_enqueuers, digests)] for name, digests in wanted.items()}
+    return {name: [*digests, *map(_add_enqueuer_suffix, digests)] for name, digests in wanted.items()}
 
 
-def add_enqueuers(tags: Tags, origin: Tags) -> Tags:
+def add_enqueuer_tags(tags: Tags, origin: Tags) -> Tags:
     """Return the tags of a job whose enqueuer has ``origin``. Its own values win."""
-    given: Tags = {
-        as_enqueuers(name) if name.startswith(TAG_PART) else name: digest and as_enqueuers(digest)
-        for name, digest in origin.items()
-        if not tags.get(name)
-    }
+    given: Tags = {}
+    for name, digest in origin.items():
+        if not tags.get(name):
+            key = _add_enqueuer_suffix(name) if name.startswith(TAG_PART) else name
+            given[key] = digest and _add_enqueuer_suffix(digest)
     return layer_tags(tags, given)
 
 
@@ -86,7 +86,7 @@ def merge_tags(origins: Iterable[Tags]) -> Tags:
     for tags in origins:
         for name, digest in tags.items():
             known = merged.get(name)
-            if known and digest and as_enqueuers(known) == as_enqueuers(digest):
+            if known and digest and _add_enqueuer_suffix(known) == _add_enqueuer_suffix(digest):
                 merged[name] = min(known, digest)
             elif known and digest:
                 merged |= {TAG_PART + one: None for one in (known, digest) if one != SEVERAL_TAGS}

@@ -27,7 +27,14 @@ from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.inputs.tasks import TaskCodec
 from django_belay.records.reserved import IDENTITY_PREFIX, SEVERAL_TAGS, TAG_PART, TAGS_KEY
-from django_belay.records.tags import Tags, add_enqueuers, get_tags, merge_tags, select_values, without_later
+from django_belay.records.tags import (
+    Tags,
+    add_enqueuer_tags,
+    get_tags,
+    merge_tags,
+    select_values,
+    without_later,
+)
 from django_belay.registry import JobDefinition
 
 DIGEST_LENGTH = 32
@@ -150,7 +157,7 @@ def tag_enqueued(jobs: Sequence[NewJob], callers: Iterable[Job], settings: BaseS
     if not select_values(origin):
         return jobs
     return [
-        replace(job, meta={**job.meta, TAGS_KEY: add_enqueuers(get_tags(job.meta), origin)})
+        replace(job, meta={**job.meta, TAGS_KEY: add_enqueuer_tags(get_tags(job.meta), origin)})
         if _has_arguments(job.input, settings)
         else job
         for job in jobs

@@ -63,8 +63,7 @@ def expect(connection, take, limits, finished, now):
             return dict(connection.execute(query, bounds).fetchall())
 
         def admit(key):
-            used = WindowUsage(current=counters.count_unsliced(read) + counters.count_sliced(read, key))
-            return admission.admit_under_rate(rate, used, demand=take, now=now)
+            return min(take, rate.get_room(counters.count_unsliced(read) + counters.count_sliced(read, key)))
 
         if limits.has_key_rates:
             rooms = {key: iter(range(admit(key), 0, -1)) for key in {key for _, key in due}}
@@ -75,14 +74,14 @@ def expect(connection, take, limits, finished, now):
         counts = dict(connection.execute("SELECT window_start, count FROM belay_rate").fetchall())
         window = admission.window_start(now, rate.period_s)
         used = WindowUsage(current=counts.get(window, 0), previous=counts.get(window - rate.period_s, 0))
-        take = admission.admit_under_rate(rate, used, demand=take, now=now)
+        take = min(take, rate.get_room(admission.units_spent(rate, used, now=now)))
     if limits.partition:
         ranks = Counter(running)
         due = [
             (pk, key) for pk, key in due if ranks.update([key]) or ranks[key] <= (limits.global_limit or 3)
         ]
     elif limits.global_limit:
-        take = admission.admit_under_global_limit(limits.global_limit, running.total(), demand=take)
+        take = min(take, max(limits.global_limit - running.total(), 0))
     return [pk for pk, _ in due[:take]]
 
 

@@ -14,14 +14,14 @@ from django_belay.contract.admission import (
     Partition,
     Rate,
     WindowUsage,
-    admit_under_global_limit,
-    admit_under_rate,
     debit,
     round_half_away,
+    units_spent,
     window_start,
 )
 
 T0 = datetime(2030, 1, 1, tzinfo=UTC)
+PARTITION = Partition(column="input", key="tenant")
 
 counts = st.integers(-MAX_COUNT, MAX_COUNT)
 timestamps = st.datetimes(datetime(1990, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC))
@@ -33,45 +33,53 @@ rates = st.builds(
     resource=st.none(),
 )
 uses = st.builds(WindowUsage, current=counts, previous=counts)
-demands = st.integers(0, 10**6)
 
 
-@given(st.integers(-5, 10**6), st.integers(0, 10**6), demands)
-def test_global_limit_is_bounded_by_demand_and_capacity(limit: int, running: int, demand: int) -> None:
-    admitted = admit_under_global_limit(limit, running, demand=demand)
-    assert 0 <= admitted <= demand
-    assert running + admitted <= max(limit, running)
+def get_rate_room(rate: Rate, used: WindowUsage, *, now: datetime) -> int:
+    return rate.get_room(units_spent(rate, used, now=now))
 
 
-@given(st.integers(0, 100), st.integers(0, 100), st.integers(0, 100))
-def test_global_limit_is_monotonic(limit: int, running: int, demand: int) -> None:
-    admitted = admit_under_global_limit(limit, running, demand=demand)
-    assert admit_under_global_limit(limit + 1, running, demand=demand) >= admitted
-    assert admit_under_global_limit(limit, running + 1, demand=demand) <= admitted
-    assert admit_under_global_limit(limit, running, demand=demand + 1) >= admitted
+@pytest.mark.parametrize(
+    ("limits", "queue_room", "key_room"),
+    [
+        (Limits(), (MAX_COUNT, MAX_COUNT), (MAX_COUNT, MAX_COUNT)),
+        (Limits(global_limit=5), (3, MAX_COUNT), (MAX_COUNT, MAX_COUNT)),
+        (Limits(global_limit=1), (0, MAX_COUNT), (MAX_COUNT, MAX_COUNT)),
+        (Limits(partition=PARTITION), (MAX_COUNT, MAX_COUNT), (7, MAX_COUNT)),
+        (Limits(partition=PARTITION, global_limit=1, total_limit=8), (6, MAX_COUNT), (0, MAX_COUNT)),
+        (Limits(partition=PARTITION, rate=Rate(allowed=5, period_s=1)), (MAX_COUNT, 1), (7, MAX_COUNT)),
+        (
+            Limits(partition=PARTITION, rate=Rate(allowed=5, period_s=1, per_key=True)),
+            (MAX_COUNT, MAX_COUNT),
+            (7, 1),
+        ),
+    ],
+)
+def test_each_limit_applies_to_the_queue_or_to_a_key(
+    limits: Limits, queue_room: tuple[int, int], key_room: tuple[int, int]
+) -> None:
+    assert limits.get_queue_room(running=2, spent=4) == queue_room
+    assert limits.get_key_room(running=2, spent=4, local_limit=9) == key_room
 
 
-@given(rates, uses, demands, timestamps)
-def test_rate_limit_is_bounded(rate: Rate, used: WindowUsage, demand: int, now: datetime) -> None:
-    admitted = admit_under_rate(rate, used, demand=demand, now=now)
-    assert 0 <= admitted <= demand
+@given(rates, uses, timestamps)
+def test_rate_limit_is_bounded(rate: Rate, used: WindowUsage, now: datetime) -> None:
+    admitted = get_rate_room(rate, used, now=now)
+    assert admitted >= 0
     assert admitted * max(rate.estimate, 1) <= rate.allowed
 
 
-@given(rates, uses, demands, timestamps, st.integers(1, 1000))
-def test_rate_limit_is_monotonic(
-    rate: Rate, used: WindowUsage, demand: int, now: datetime, more: int
-) -> None:
-    admitted = admit_under_rate(rate, used, demand=demand, now=now)
+@given(rates, uses, timestamps, st.integers(1, 1000))
+def test_rate_limit_is_monotonic(rate: Rate, used: WindowUsage, now: datetime, more: int) -> None:
+    admitted = get_rate_room(rate, used, now=now)
     spent = WindowUsage(current=used.current + more, previous=used.previous)
     before = WindowUsage(current=used.current, previous=used.previous + more)
     wider = Rate(allowed=rate.allowed + more, period_s=rate.period_s, estimate=rate.estimate)
     costlier = Rate(allowed=rate.allowed, period_s=rate.period_s, estimate=max(rate.estimate, 1) + more)
-    assert admit_under_rate(rate, spent, demand=demand, now=now) <= admitted
-    assert admit_under_rate(rate, before, demand=demand, now=now) <= admitted
-    assert admit_under_rate(wider, used, demand=demand, now=now) >= admitted
-    assert admit_under_rate(costlier, used, demand=demand, now=now) <= admitted
-    assert admit_under_rate(rate, used, demand=demand + more, now=now) >= admitted
+    assert get_rate_room(rate, spent, now=now) <= admitted
+    assert get_rate_room(rate, before, now=now) <= admitted
+    assert get_rate_room(wider, used, now=now) >= admitted
+    assert get_rate_room(costlier, used, now=now) <= admitted
 
 
 @given(st.integers(0, 1000), st.integers(0, 1000), st.integers(0, 59), st.integers(1, 59))
@@ -79,9 +87,7 @@ def test_rate_capacity_grows_as_window_slides(current: int, previous: int, at: i
     rate = Rate(allowed=500, period_s=60)
     used = WindowUsage(current=current, previous=previous)
     first, second = (T0 + timedelta(seconds=s) for s in (at, min(at + later, 59)))
-    assert admit_under_rate(rate, used, demand=10**6, now=first) <= admit_under_rate(
-        rate, used, demand=10**6, now=second
-    )
+    assert get_rate_room(rate, used, now=first) <= get_rate_room(rate, used, now=second)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +108,7 @@ def test_rate_capacity_grows_as_window_slides(current: int, previous: int, at: i
 def test_rate_limit_examples(current: int, previous: int, second: int, estimate: int, admitted: int) -> None:
     rate = Rate(allowed=10, period_s=60, estimate=estimate)
     used = WindowUsage(current=current, previous=previous)
-    assert admit_under_rate(rate, used, demand=100, now=T0 + timedelta(seconds=second)) == admitted
+    assert get_rate_room(rate, used, now=T0 + timedelta(seconds=second)) == admitted
 
 
 @pytest.mark.parametrize(("value", "rounded"), [(0.5, 1), (1.5, 2), (2.5, 3), (2.49, 2), (0.0, 0)])

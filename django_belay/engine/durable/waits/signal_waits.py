@@ -104,9 +104,8 @@ class SignalWait(Wait[JSON]):
     def find(self) -> WaitOutcome | None:
         """Return the signal that ends the wait, if it has arrived."""
         signal = _find(self._job_run, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
-        if signal and signal.scope.startswith(
-            TENANT_SCOPE
-        ):  # A later one from the public schema replaces it.
+        if signal and signal.scope.startswith(TENANT_SCOPE):
+            # A later signal from the public schema replaces the tenant's.
             signal = _find(self._job_run, (self.signal.scope,), signal.name, signal.inserted_at) or signal
         if signal and signal.scope == names.job_scope(self._job_run.run.job.id):
             self.is_exclusive = True  # A continuation does not inherit a signal that a wait has recorded.
