@@ -58,11 +58,9 @@ class Risk(NamedTuple):
     @property
     def reason(self) -> str:
         reason = _REASONS[self.code].format(job_id=self.job_id, step=self.step)
-        return (
-            f"{reason}, and unchanged code freezes it again, so {_WAYS_OUT[self.way_out]}"
-            if self.way_out
-            else reason
-        )
+        if self.way_out:
+            reason += f", and unchanged code freezes it again, so {_WAYS_OUT[self.way_out]}"
+        return reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -211,7 +211,7 @@ class StatusSummary:
 
     @property
     def _awaits_cleanup(self) -> bool:
-        """Whether it is a fork, a parent or a dependent. A cleanup job waits for the same signal, from the one that runs the cancelled job's handlers."""
+        """Whether it waits as a fork, a parent or a dependent. A cleanup job waits for the same signal for another reason."""
         return self.job.await_name == STOPPED and not self.job.kind.startswith(CLEANUP)
 
     def _describe_awaited_cleanup(self) -> str:

@@ -1,9 +1,9 @@
 """How a call takes over a unique key from the job that holds it. Only this SDK does so.
 
 A *successor* is a ``held`` job that waits for a key. It is either a call with ``Unique(replace=True)``, or a plain call
-whose key's holder is being cancelled, or has ended with work that may have to be undone. Its unique key is ``successor_key(key)``, which also names its line (see
-:mod:`.lines`), and its ``meta`` has a ``Succession``. A replacing call is inserted without a unique mode, so that it
-locks nothing. After the commit, the line advances:
+whose key's holder is being cancelled, or has ended with work that may have to be undone. Its unique key is
+``successor_key(key)``, which also names its line (see :mod:`.lines`), and its ``meta`` has a ``Succession``. A replacing
+call is inserted without a unique mode, so that it locks nothing. After the commit, the line advances:
 
 1. The newest call cancels any other successor, and notes the earlier holders that it must wait for.
 2. It cancels the holder with its descendants. A frozen job is spared until it is unfrozen.

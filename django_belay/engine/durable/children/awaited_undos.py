@@ -15,7 +15,7 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Awaiting
 from django_belay.engine.durable.children.deadlocks import list_blocked
-from django_belay.engine.durable.compensations.waiting_forks import list_cleanups
+from django_belay.engine.durable.compensations.pending_cleanups import list_cleanups
 from django_belay.engine.services import Services
 from django_belay.records.lines import may_have_turn
 from django_belay.records.reserved import STOPPED
@@ -44,15 +44,14 @@ def wait_for_dependencies(services: Services, member: Job) -> Awaiting | None:
 
 
 def _find_wait(services: Services, waiter: Job, jobs: Iterable[Job]) -> Awaiting | None:
-    cleanups, poll = list_cleanups(services, jobs), _POLL
+    cleanups = list_cleanups(services, jobs)
     if may_have_turn(waiter):
         cleanups = [one for one in cleanups if not _may_need_turn(services.storage, waiter, one)]
-        poll = _SERIAL_POLL if any(one.state not in Retry.states for one in cleanups) else _POLL
     if not cleanups:
         return None
-    scope = job_scope(
-        min(cleanups, key=lambda one: one.state not in Retry.states).id
-    )  # A failed one is shown.
+    failed = [one for one in cleanups if one.state in Retry.states]
+    scope = job_scope((failed or cleanups)[0].id)  # The job's page names this one.
+    poll = _SERIAL_POLL if may_have_turn(waiter) and failed != cleanups else _POLL
     return Awaiting(scope=scope, name=STOPPED, read_scopes=(scope,), deadline=services.clock.now() + poll)
 
 

@@ -26,8 +26,8 @@ ways to be cancelled, and each releases the flight once and never books the hote
   returns its recorded result, the wait has no outcome and raises ``Cancel``, and the handler runs as above.
 
 A job without known cleanup code gets ``Cancel`` from whichever status check finds the request, except the one
-after a step's result. ``Steps.defers_cancel`` selects between the two rules. ``records/cleanup.py`` defines the markers, ``cleanup_code``
-and ``stack`` recognize cleanup code, and ``progress`` limits how far a cleanup job replays.
+after a step's result. ``Steps.defers_cancel`` selects between the two rules. ``records/cleanup.py`` defines the markers,
+``cleanup_code`` and ``stack`` recognize cleanup code, and ``progress`` limits how far a cleanup job replays.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from django_belay._compat import lazy_imports
+from django_belay._compat.cpython import read_closure
 from django_belay.exceptions import Cancel
 
 _DURABLE_METHODS = frozenset({"step", "spawn", "spawn_many", "map_children"})
@@ -182,11 +183,8 @@ def _import(target: str, load: Callable[[], Any], package: str) -> Any:
 
 def _get_namespace(function: FunctionType, names: set[str], package: str) -> dict[str, Any]:
     namespace = dict(function.__globals__)
-    namespace |= {name: _resolve(namespace[name], package) for name in names & namespace.keys()}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable is not set yet.
-            namespace[name] = cell.cell_contents
-    return namespace
+    resolved = {name: _resolve(namespace[name], package) for name in names & namespace.keys()}
+    return namespace | resolved | read_closure(function)
 
 
 def _list_nested(code: CodeType) -> list[CodeType]:

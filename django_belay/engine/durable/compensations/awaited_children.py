@@ -18,7 +18,7 @@ from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.compensations.waiting_forks import list_cleanups
+from django_belay.engine.durable.compensations.pending_cleanups import list_cleanups
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.telemetry import call_hook

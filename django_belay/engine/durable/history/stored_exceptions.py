@@ -4,7 +4,7 @@ Decoding only uses classes that are already loaded, and calls no ``__init__()`` 
 cannot reproduce the exception, the result is an instance of a substitute: a subclass with the same name.
 
 A class can also be made at run time, as boto3 makes ``NoSuchKey`` while ``except s3.exceptions.NoSuchKey`` is evaluated.
-Such an exception therefore gains each new class with one of its paths, of which its nearest importable base tells.
+Its nearest importable base is therefore watched, and the exception gains each new subclass that has one of its paths.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def decode_exception(data: dict[str, JSON]) -> Exception:
         key = id(error)
         with suppress(TypeError):  # A class with __slots__ has no weak references.
             _open[key] = ref(error, lambda _: _open.pop(key, None)), data
-        if "_belay_stored" in vars(type(error)):
+        if _is_substitute(type(error)):
             type(error)._belay_unloaded = set(data["classes"]) - set(map(_path, classes))  # type: ignore[attr-defined]
         watch_subclasses(base, _share_class)
         for cls in find_loaded(data["classes"]).values():  # Another thread may have just made one.
@@ -128,7 +128,7 @@ def find_loaded(paths: Collection[str]) -> dict[str, type]:
     for base in found:
         subclasses: list[type] = type.__subclasses__(base)
         named = (cls for cls in subclasses if cls.__qualname__ in names)
-        found += (cls for cls in named if _path(cls) in paths and "_belay_stored" not in vars(cls))
+        found += (cls for cls in named if _path(cls) in paths and not _is_substitute(cls))
     return {_path(cls): cls for cls in found}
 
 
@@ -137,16 +137,22 @@ def add_class(error: BaseException, cls: type) -> None:
     old = type(error)
     with suppress(Exception):
         if not isinstance(error, cls):
-            bases = old.__bases__[:_MAX_BASES] if "_belay_stored" in vars(old) else (old,)
+            bases = old.__bases__[:_MAX_BASES] if _is_substitute(old) else (old,)
             new = _substitute([cls, *bases], _open[id(error)][1])
             new._belay_unloaded = list_unloaded(error) - set(map(_path, cls.__mro__))  # type: ignore[attr-defined]
             set_class(error, new)
 
 
 def _share_class(cls: type) -> None:
-    for reference, data in _open.copy().values() if "_belay_stored" not in vars(cls) else ():
+    if _is_substitute(cls):
+        return
+    for reference, data in _open.copy().values():
         if _path(cls) in data["classes"] and (error := reference()) is not None:
             add_class(error, cls)
+
+
+def _is_substitute(cls: type) -> bool:
+    return "_belay_stored" in vars(cls)
 
 
 def _is_importable(cls: type) -> bool:
@@ -364,7 +370,7 @@ def _find_classes(root: type, paths: list[str]) -> list[Any]:
     pending, seen = [root], set()
     while pending:
         cls = pending.pop()
-        if id(cls) not in seen and "_belay_stored" not in vars(cls):
+        if id(cls) not in seen and not _is_substitute(cls):
             seen.add(id(cls))
             pending += type.__subclasses__(cls)
             found.get(_path(cls), []).append(cls)
