@@ -1,7 +1,8 @@
 """Find what the fingerprint of a step's argument leaves out, and what the step does to the argument.
 
 This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of ``self``,
-a plain object or a closure, it sees an outline of each public attribute or variable. ``drain(interrupt=True)`` looks further, in a subclass.
+a plain object or a closure, it sees an outline of each public attribute or variable. ``drain(interrupt=True)`` looks
+further, in a subclass.
 
 An ``Argument`` is created before the step's function runs, and serves two purposes:
 
@@ -12,7 +13,8 @@ An ``Argument`` is created before the step's function runs, and serves two purpo
 
 For example, ``discount(order)`` sets ``order.total`` without saving it. The instance is the argument's first ``watched``
 object, so the stored effects are ``{"sets": [[0, ["total"], ...]]}``. If a replay finds the former total,
-``argument_checks.py`` freezes the job. Most changes to ``containers`` are not effects, because ``container_changes.py`` repeats them.
+``argument_checks.py`` freezes the job. Most changes to ``containers`` are not effects, because ``container_changes.py``
+repeats them.
 
 An argument has no ``hashes`` if an earlier step may have changed one of the objects that they describe. A run that
 replays that step has the unchanged object, so comparing them would report a correct job. ``_changed_by_steps`` and
@@ -95,6 +97,7 @@ class Argument:
         streams: The files and iterators that the step can use through the argument.
     """
 
+    #: The number of items in the outline of an attribute or a variable.
     room = MAX_ITEMS
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:

@@ -106,20 +106,16 @@ def _is_own(cls: type) -> bool:
 
 def read_public(value: object) -> dict[str, Any]:
     """Return an object's attributes, except for private ones and cached properties."""
-    names = read_state(value).items()
-    is_cached = partial(is_lazy_attribute, value)
-    return {name: item for name, item in names if not (name.startswith("_") or is_cached(name))}
+    items = read_state(value).items()
+    return {key: item for key, item in items if not (key.startswith("_") or is_lazy_attribute(value, key))}
 
 
 def read_state(value: Any) -> dict[str, Any]:
     """Return an object's attributes and slots, or the variables that a function has without being passed them."""
     cls = type(value)
     if cls not in FUNCTION_TYPES:
-        return (
-            read_attributes(value) | read_slots(value)
-            if hasattr(cls, "__slots__")
-            else read_attributes(value)
-        )
+        attributes = read_attributes(value)
+        return attributes | read_slots(value) if hasattr(cls, "__slots__") else attributes
     if cls is partial:
         return {"function": value.func}
     if cls is not FunctionType:

@@ -181,7 +181,7 @@ class Handlers:
         if is_atomic or call not in history.repeated:
             self._steps.divergences.warn(
                 f"Step {call!r} was skipped, because the job had called it after an error, before it was retried.",
-                "Check whether its work must be done again, as if it releases a lock.",
+                "Check whether its work must be done again, for example if it releases a lock.",
             )
         else:
             history.reopen(call)

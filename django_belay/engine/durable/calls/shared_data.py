@@ -11,7 +11,7 @@ The job's first durable call after its tasks and threads have ended therefore re
 value and the job's position. A replay whose value differs there diverges.
 
 A run that ends before that call records the hashes without a position. The next run may rightly add to the values, so it
-compares only a container that may have got a change twice, and that none of its own steps has changed. An attribute or a
+compares only a container that may have been changed twice, and that none of its own steps has changed. An attribute or a
 variable that has no hash must have changed by the time that the job does new work.
 """
 
@@ -46,7 +46,7 @@ class _Hash(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Shared:
+class SharedValue:
     """A container, or the attribute or variable ``name`` of ``holder``.
 
     Attributes:
@@ -76,8 +76,8 @@ class SharedData:
 
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
-        self.pending: dict[tuple[int, str], Shared] = {}
-        self._expected: dict[Shared, str] = {}
+        self.pending: dict[tuple[int, str], SharedValue] = {}
+        self._expected: dict[SharedValue, str] = {}
         self._records = 0
 
     @cached_property
@@ -94,20 +94,17 @@ class SharedData:
                 }
         return hashes
 
-    def has_hash(self, key: str) -> bool:
-        return key in self.hashes
-
-    def add(self, key: str, holder: object, name: str, report: Callable[[], None]) -> Shared:
-        shared = self.pending.setdefault((id(holder), name), Shared(holder, name, report))
+    def add(self, key: str, holder: object, name: str, report: Callable[[], None]) -> SharedValue:
+        shared = self.pending.setdefault((id(holder), name), SharedValue(holder, name, report))
         shared.keys.append(key)
         return shared
 
-    def expect_change(self, shared: Shared) -> None:
+    def expect_change(self, shared: SharedValue) -> None:
         """Note an attribute that lacks the change in a replayed call's record, which other tasks may still make."""
         self._expected[shared] = shared.compute_hash()
 
     def check(self, calls: Calls) -> None:
-        """Compare or record what can be, now that the job begins a durable call."""
+        """Check the values as the job begins a durable call. Their hashes count only if the job is alone."""
         if is_alone(calls):
             self._settle(calls, calls.sequence.position)
         else:
@@ -141,22 +138,21 @@ class SharedData:
         self._check_expected()
         for shared in pending.values():
             recorded = None if shared.is_live else self._find_hash(shared)
-            is_comparable = recorded and (
-                recorded.position == position or (not recorded.position and shared.may_repeat)
-            )
-            if recorded and is_comparable and shared.compute_hash() != recorded.value:
-                shared.report()
+            if recorded:
+                is_comparable = recorded.position == position or (not recorded.position and shared.may_repeat)
+                if is_comparable and shared.compute_hash() != recorded.value:
+                    shared.report()
             # A replay loads the row of a model instance, which others may have changed since.
             if not ((recorded and recorded.position) or is_model(shared.holder)):
                 unrecorded.append(shared)
         if not is_last and (record := self._create_record(calls, unrecorded, position)):
             calls.deferred.add_marker(record[0], value=record[1])
 
-    def _find_hash(self, shared: Shared) -> _Hash | None:
+    def _find_hash(self, shared: SharedValue) -> _Hash | None:
         return max(filter(None, map(self.hashes.get, shared.keys)), default=None)
 
     def _create_record(
-        self, calls: Calls, values: list[Shared], position: str | None
+        self, calls: Calls, values: list[SharedValue], position: str | None
     ) -> tuple[str, Any] | None:
         if not values or self._steps.is_read_only or calls.cleanup.is_requested:
             return None

@@ -22,10 +22,7 @@ from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
-from django_belay.engine.durable.arguments.fingerprints import (
-    fingerprint_argument,
-    is_model,
-)
+from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument, is_model
 from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.legacy import lost_keys
 from django_belay.engine.durable.arguments.state import Receiver
@@ -67,17 +64,12 @@ def watch_arguments(
     has_own_variables: bool = True,
 ) -> ArgumentWatch | None:
     """Return the watch of a call, if it needs one. Of the ``unchecked`` values, only new instances are followed."""
-    if has_own_variables:
-        objects = objects | _examine_closure(job_run, function)
+    if has_own_variables and type(function) in FUNCTION_TYPES and read_state(function):
+        django = job_run.services.hooks.django_values
+        _, closure = examine_arguments(job_run, {argument_checks.CLOSURE: function}, (), django)
+        objects = objects | closure
     holders = objects | select_instances(job_run, unchecked)
     return ArgumentWatch(job_run, step, objects, holders) if holders else None
-
-
-def _examine_closure(job_run: DurableRun, function: Callable[..., Any]) -> dict[str, Argument]:
-    test, django = job_run.services.crash_test, job_run.services.hooks.django_values
-    if django is None or type(function) not in FUNCTION_TYPES or not read_state(function):
-        return {}
-    return {argument_checks.CLOSURE: (test.argument_class if test else Argument)(function, django)}
 
 
 def compare_arguments(
@@ -135,7 +127,7 @@ class ArgumentWatch:
         self._receiver: Receiver | None = None
         receiver = objects.get("self")
         if receiver and not receiver.containers and not is_model(receiver.value):
-            # Other tasks may be changing it. It then counts only in its first call, and only if no other overlaps that.
+            # Other tasks may be changing it. A concurrent call therefore hashes it only if it is its only call so far.
             self._receiver = job_run.calls.arguments.count_call(receiver.value)
             if not self._shares_receiver:
                 receiver.hash_attributes()
@@ -175,7 +167,7 @@ class ArgumentWatch:
                 for holder, names, _ in self.objects[parameter].iter_sets(effects):
                     self._share_attribute(parameter, holder, names).is_live = True
 
-    def _share_container(self, index: int, container: object) -> shared_data.Shared:
+    def _share_container(self, index: int, container: object) -> shared_data.SharedValue:
         report = partial(
             self._job_run.calls.diverge,
             f"The data that step {self._step!r} shared with other tasks or threads differs from an earlier run.",
@@ -183,7 +175,7 @@ class ArgumentWatch:
         )
         return self._job_run.calls.shared.add(f"{self._step}:{index}", container, "", report)
 
-    def _share_attribute(self, parameter: str, holder: object, names: list[str]) -> shared_data.Shared:
+    def _share_attribute(self, parameter: str, holder: object, names: list[str]) -> shared_data.SharedValue:
         argument, step = self.objects[parameter], self._step
         report = partial(
             argument_checks.report_attributes, self._job_run, step, parameter, argument, holder, names
@@ -291,7 +283,7 @@ class ArgumentWatch:
 
     def _replay_set(self, parameter: str, holder: object, names: list[str], *, is_lost: bool) -> None:
         job_run, key = self._job_run, f"{self._step}:{parameter}.{names[0]}"
-        if self._is_concurrent or job_run.calls.shared.has_hash(key):
+        if self._is_concurrent or key in job_run.calls.shared.hashes:
             shared = self._share_attribute(parameter, holder, names)
             if is_lost:
                 job_run.calls.shared.expect_change(shared)
@@ -313,7 +305,7 @@ class ArgumentWatch:
         patcher = Patcher(self.objects, job_changes, self._began_at)
         failed = patcher.apply(patches)
         for index, (container, has_changed) in patcher.patched.items():
-            if self._is_concurrent or calls.shared.has_hash(f"{self._step}:{index}"):
+            if self._is_concurrent or f"{self._step}:{index}" in calls.shared.hashes:
                 shared = self._share_container(index, container)
                 if has_changed and shared.may_repeat is None and calls.shared.hashes:
                     shared.may_repeat = self._has_unordered_work()
