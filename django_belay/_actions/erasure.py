@@ -12,7 +12,7 @@ A job that a tagged job has merely enqueued is never cancelled either. It is era
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -242,9 +242,11 @@ class TagErasure:
             unfinished = next((row for row in outside if not is_terminal(row.state)), None)
             if unfinished and job.state != "succeeded":
                 self._note(job.id, f"job {unfinished.id} is unfinished, and may have recorded its error")
-        needed = {pk: waiters[key] for pk, key in keys.items() if key in waiters}
-        for pk, waiter_id in needed.items():
-            self._note(pk, f"job {waiter_id} is unfinished, and will read its outcome")
+        needed = dict(self._find_retried([job for job in jobs if job.id in keys and self._is_enqueued(job)]))
+        for pk in (pk for pk, key in keys.items() if key in waiters):
+            needed[pk] = f"job {waiters[keys[pk]]} is unfinished, and will read its outcome"
+        for pk, reason in needed.items():
+            self._note(pk, reason)
         jobs = [job for job in jobs if job.id not in needed]
         leftovers = find_leftovers(self._storage, jobs)
         for item in self._run(Request(Erase(), is_group=True, tags=self._tags), [job.id for job in jobs]):
@@ -259,6 +261,19 @@ class TagErasure:
         list(self._run(Request(Dismiss(), is_group=True), erased))
         if self._is_plan:
             yield from self._plan_cancelled()
+
+    def _find_retried(self, jobs: Sequence[Job]) -> Iterator[tuple[int, str]]:
+        """Yield the jobs that have a failed ancestor or fellow member, which stays and may be retried."""
+
+        def list_failed(others: Sequence[Job]) -> list[int]:
+            failed = (one for one in others if one.state == "failed" and one.input != ERASED)
+            return [one.id for one in failed if not self._is_selected(one)]
+
+        ancestry, workflow_ids = Ancestry(self._storage, jobs), {job.workflow_id for job in jobs}
+        members = {one: list_failed(self._storage.workflow_jobs(one)) for one in workflow_ids if one}
+        for job in jobs:
+            if ids := list_failed(ancestry.list_ancestors(job)) or members.get(job.workflow_id or ""):
+                yield job.id, f"job {ids[0]} has failed, and a retry needs it. Retry that job, or erase it"
 
     def _plan_cancelled(self) -> Iterator[Item]:
         """Yield an item for each job that would have finished as soon as it was cancelled."""
@@ -306,11 +321,13 @@ class TagErasure:
         caller = current_job_run.get()
         seen, continued = {caller.job.id} if caller else set(), []
         keys = set[str | None]()
-        # An enqueued job that waits for the caller can't finish before the erasure does.
+        # An enqueued job that waits for the caller can't finish before the erasure does, and needs its children.
         above = Ancestry(self._storage, [caller.job]).list_ancestors(caller.job) if caller else []
         seen.update(job.id for job in above if self._is_enqueued(job))
-        shared = filter(self._is_enqueued, self._iter_several())
+        callers, shared = set(seen), filter(self._is_enqueued, self._iter_several())
         for job in chain(iter_jobs(self._storage, JobFilter(tag_digests=self._wider)), shared):
+            if job.parent_id in callers and self._is_enqueued(job):
+                continue
             if has_continued(job):
                 continued.append(job.id)
             elif job.id not in seen:

@@ -116,6 +116,30 @@ def as_workflow():
     flow.enqueue()
 
 
+outages = []
+
+
+@job(kind="places.pay_out", max_attempts=1)
+def pay_out(ctx, seller: str = ""):
+    if seller:
+        ctx.call(bill_seller, seller)
+    if outages:
+        ctx.fail(outages.pop())
+
+
+@job(kind="places.bill_seller")
+def bill_seller(seller: str):
+    return 5
+
+
+def as_failing_workflow():
+    flow = Workflow()
+    flow.add("bill", bill_seller, seller="seller")
+    flow.add("pay", pay_out, deps="bill")
+    flow.add("send", send, address=SECRET, deps="pay")
+    flow.enqueue()
+
+
 ENQUEUES = {
     "enqueue": lambda: send.enqueue(SECRET),
     "many": lambda: send.enqueue_many([{"address": SECRET}]),
@@ -132,6 +156,8 @@ ENQUEUES = {
     "later": lambda: send.using(run_after="1d").enqueue(SECRET),
     "others": lambda: (rebuild.using(run_after="1d").enqueue(), bill.using(run_after="1d").enqueue(8)),
     "erasure": lambda: offboard.enqueue(7),
+    "failed parent": lambda: pay_out.enqueue("seller"),
+    "failed member": as_failing_workflow,
 }
 
 
@@ -162,6 +188,7 @@ def forget(pk: int):
 
 @job(kind="places.offboard")
 def offboard(ctx, pk: int):
+    ctx.call(bill_seller, "seller")
     return ctx.call(forget, pk)
 
 
@@ -212,6 +239,21 @@ def test_an_enqueued_job_is_listed_until_it_needs_no_run(way, state):
     handle.cancel() if state == "ready" else handle.erase_payload()
     assert "ERROR" not in erase()
     assert not find_text(SECRET)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("way", ["failed parent", "failed member"])
+def test_an_enqueued_job_stays_while_a_failed_one_needs_it_for_a_retry(way):
+    outages[:] = ["The bank is down."]
+    check_out.enqueue(7, way)
+    drain()
+    [payout], [child] = (client.list_jobs(kind=one.kind) for one in (pay_out, bill_seller))
+    assert f"Job {child.id} remains: job {payout.id} has failed" in erase()
+    for one in payout, *client.list_jobs(states=["cancelled"]):
+        one.retry()
+        drain()
+    assert {one.state for one in client.list_jobs()} == {"succeeded"}
+    assert ("ERROR" in erase(), is_erased(child)) == (False, True)
 
 
 @pytest.mark.release
