@@ -18,6 +18,7 @@ SETTINGS = """
 JOBS = """
     import logging
     from concurrent.futures import ThreadPoolExecutor
+    from contextvars import copy_context
     from django_belay import Chunk, approvals, step
     from django_belay.testing import drain
 
@@ -35,6 +36,10 @@ JOBS = """
     def book(iban: str) -> str:
         return iban
 
+    @step
+    def verify(iban: str) -> None:
+        note(f"verify {iban}")
+
     @job
     def check(iban: str) -> str:
         note(f"check {iban}")
@@ -50,6 +55,8 @@ JOBS = """
     @job(encrypted=True)
     def order(ctx, iban: str):
         log = []
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(copy_context().run, verify, iban).result()
         charge(iban, log), ctx.emit(iban), ctx.publish(iban), ctx.call(check, iban)
         receipt = desk.send(iban)
         approvals.request(f"Pay {iban}?")

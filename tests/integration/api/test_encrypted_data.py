@@ -4,7 +4,9 @@ import base64
 import itertools
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -125,6 +127,27 @@ def test_records_have_no_readable_hash():
     )  # The latter is a hash of encrypted errors.
     assert re.findall('"[0-9a-f]{8,}', readable) == []
     assert markers.find_text(IBAN) == markers.find_text(IBAN.lower()) == set()
+
+
+def test_name_of_a_thread_needs_the_jobs_key():
+    def work(ctx, iban: str):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(copy_context().run, notify, iban).result()
+        ctx.step("next", str)
+        ctx.wait_signal("go")
+
+    function, names = define(work), set()
+    for key, encrypted in (OLD, False), (NEW, True), (OLD, True):
+        with override_belay(ENCRYPTION_KEYS=[key]):
+            handle = function.using(encrypted=encrypted).enqueue(IBAN)
+            drain()
+        names.add(handle.steps()[0].name)
+    assert len(names) == 3
+    with override_belay(ENCRYPTION_KEYS=[NEW, OLD]):
+        for one in handle, handle.fork("next"):
+            one.signal("go")
+            finish(one)
+    assert calls == ["notify"] * 3
 
 
 @pytest.mark.parametrize("encrypted", [False, True])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import cached_property
@@ -238,6 +239,11 @@ class History:
     def _is_awaited(self, name: str) -> bool:
         is_expected = self._is_unused_call(name) or (name.startswith(WOKE) and name not in self.used)
         return is_expected and name not in self.inside_finished and name not in self.reusable
+
+    @cached_property
+    def task_digests(self) -> set[str]:
+        """The digests of the recorded threads and tasks that are named after their first calls."""
+        return set(re.findall(r"task-([0-9a-f]{12})\[", " ".join(self._names)))
 
     @cached_property
     def inside_finished(self) -> set[str]:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
-from django_belay.contract.encryption import Key, is_encrypted
+from django_belay.contract.encryption import Key, find_key, is_encrypted
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import callbacks
@@ -85,6 +85,11 @@ class StepRecords:
     @cached_property
     def keys(self) -> Sequence[Key]:
         return bind_keys(self._run, self._services.options.encryption_keys)
+
+    @cached_property
+    def input_key(self) -> Key:
+        """The key of an encrypted job's input, which its forks and cleanup jobs share."""
+        return find_key(self._run.job.input, self.keys)
 
     def encrypt(self, step: NewStep) -> NewStep:
         """Return a step as it is stored."""

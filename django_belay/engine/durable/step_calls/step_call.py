@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 from weakref import ref
 
+from django_belay.contract.encryption import keyed_digest
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.arguments.argument_changes import Argument
@@ -28,6 +29,7 @@ from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.limits.throttling import Throttle
 from django_belay.engine.durable.step_calls.argument_watch import watch_arguments
 from django_belay.engine.durable.step_calls.call_key import CallKey
@@ -64,7 +66,7 @@ def identify(
             _ = calls.steps.history
     history = calls.steps.history
     with calls.numbering.lock:
-        outer = _find_outer(inherited, definition.name, arguments)
+        outer = _find_outer(calls.steps, inherited, definition.name, arguments)
         handlers = calls.handlers.find(outer)
         if history.loaded and not handlers and calls.handlers.ahead:
             expected = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
@@ -94,11 +96,15 @@ def identify(
     return call
 
 
-def _find_outer(inherited: CallSequence, step: str, arguments: dict[str, str]) -> CallSequence:
+def _find_outer(steps: Steps, inherited: CallSequence, step: str, arguments: dict[str, str]) -> CallSequence:
     sequence = find_sequence(inherited)
     if not is_caller(sequence):
         # A pool thread, or a task in a loop that the job started, is identified by its first call.
-        sequence = sequence.add_task(f"task-{fingerprint([step, arguments])[:12]}")
+        digest = fingerprint([step, arguments])[:12]
+        # A name isn't encrypted, so it must not confirm a guess. Releases up to 2.0 didn't key it.
+        if steps.is_secret and digest not in steps.history.task_digests:
+            digest = keyed_digest(digest.encode(), [steps.input_key])[:12]
+        sequence = sequence.add_task(f"task-{digest}")
         sequence.owner = get_caller()
     if sequence.is_task and isinstance(get_caller(), asyncio.Task):
         current_sequence.set(sequence)
