@@ -34,6 +34,7 @@ class HandledError:
     Attributes:
         calls: The names of the handler's steps and spawns, in order.
         own_calls: How many of those it made itself. The job made the others after it. Releases up to 2.0 left this out.
+        depths: For each of its own calls that was inside several handlers, their number.
         is_complete: Whether ``calls`` lists them all. For a record of an earlier release, it has only the last one.
         can_force: Whether a retry by the job's ID may run the failed call again.
         fork_point: Otherwise, the call to fork from, if one is known.
@@ -43,6 +44,7 @@ class HandledError:
 
     calls: Sequence[str] = ()
     own_calls: int | None = None
+    depths: dict[str, int] | None = None
     is_complete: bool = True
     can_force: bool = True
     fork_point: str | None = None

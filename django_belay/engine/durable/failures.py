@@ -110,14 +110,19 @@ class Failure:
         own = [
             name.removeprefix(HANDLER) for name in (entrances if isinstance(error, HandlerMissed) else later)
         ]
-        made = dict.fromkeys(call for handler in handlers for call in handler.calls)
-        calls = list(made | dict.fromkeys(name for name in own if _is_call(name)))
+        made = self._handlers.count_calls(error)
+        for name in (name for name in failures if name.startswith(FAILED)):
+            made |= read_value(self._calls.history.steps[name]).get("handled", {})
+        calls = list(dict.fromkeys([*made, *filter(_is_call, own)]))
+        depths = {call: made[call] for call in calls[:_MAX_CALLS] if made[call] > 1}
         own_calls = len(calls if isinstance(error, HandlerMissed) else made)
         # The first record can follow the handler's withdrawal, or the failures of concurrent calls.
         before = list(takewhile(lambda name: not _is_call(name), reversed(names[: len(names) - len(later)])))
         has_withdrawn = any(name.startswith(WITHDRAWN) for name in (*later, *(before if entrances else ())))
         has_child = any(name.startswith((SPAWN, CALLED)) for name in (*calls, *own))
-        handled = HandledError(calls=calls[:_MAX_CALLS], own_calls=own_calls, is_decision=self._is_decision())
+        handled = HandledError(
+            calls=calls[:_MAX_CALLS], own_calls=own_calls, depths=depths, is_decision=self._is_decision()
+        )
         earlier = [self._calls.history.steps[name] for name in names[: len(names) - len(later)]]
         if has_withdrawn or has_child or calls_undo((*calls, *later), earlier):
             handled = replace(handled, can_force=False, fork_point=self._find_fork_point(failures, calls))

@@ -141,6 +141,23 @@ def test_step_in_finally_runs_again_once_with_its_key(work, release):
     assert reported() == ""
 
 
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["step", "plain"])
+def test_step_in_finally_inside_a_fallback_is_not_silently_skipped(is_recorded):
+    def main():
+        try:
+            (step(name="primary", max_attempts=1) if is_recorded else lambda call: call)(lambda: 1 / 0)()
+        except ZeroDivisionError:
+            do("refund")
+            try:
+                fail_once()
+            finally:
+                do("unlock")
+
+    (handle := start(main)).retry()
+    assert (finish(handle), done) == ("succeeded", ["refund", "unlock", *["unlock"] * is_recorded])
+    assert ("'do#2' was skipped" in reported(), "'do#1'" in reported()) == (not is_recorded, False)
+
+
 def test_step_in_finally_runs_again_in_a_task():
     async def reindex():
         try:

@@ -18,8 +18,10 @@ from __future__ import annotations
 
 import math
 import threading
+from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import islice
 from typing import NamedTuple
 
 from django_belay.contract.error_entry import step_field
@@ -34,8 +36,11 @@ from django_belay.engine.endings.mismatches import find_difference
 from django_belay.engine.endings.outcomes import get_cause, iter_causes, list_leaves
 from django_belay.engine.run import Halt
 from django_belay.exceptions import SignalTimeout
-from django_belay.records.reserved import FAILED, HANDLER, STARTED
+from django_belay.records.handled_error import HandledError
+from django_belay.records.reserved import FAILED, FORCED, HANDLER, STARTED
 from django_belay.records.step_history import Header, read_value
+
+_MAX_STORED_CALLS = 100
 
 
 class HandlerMissed(Halt):
@@ -176,15 +181,28 @@ class Handlers:
         history = self._steps.history
         is_finished = call in history.steps and FAILED + call not in history.steps
         is_due = call in history.repeated or call in history.unknown_calls
-        if not (self._may_record and is_finished and is_due) or self.find(sequence):
+        if not (self._may_record and is_finished and is_due):
             return
-        if is_atomic or call not in history.repeated:
+        handlers = self.find(sequence)
+        if handlers and len(handlers) >= self._count_earlier_handlers(call):
+            return
+        # An outer handler counts only if its error is known to be the one that it had before.
+        is_same = all(
+            one.failed_steps and history.get_position(FAILED + one.failed_steps[0]) < history.forced_at
+            for one in handlers
+        )
+        if is_atomic or call not in history.repeated or not is_same:
             self._steps.divergences.warn(
                 f"Step {call!r} was skipped, because the job had called it after an error, before it was retried.",
                 "Check whether its work must be done again, for example if it releases a lock.",
             )
         else:
             history.reopen(call)
+
+    def _count_earlier_handlers(self, call: str) -> int:
+        """Return how many handlers a call was in before a retry by ID."""
+        markers = [step for name, step in list(self._steps.history.steps.items()) if name.startswith(FORCED)]
+        return max(((HandledError.read(one, ()).depths or {}).get(call, 1) for one in markers), default=1)
 
     def _may_return(self, entrance: Entrance, sequence: CallSequence) -> bool:
         """Return whether the caller may be in that handler, in which another thread or task has yet to make its call."""
@@ -263,6 +281,15 @@ class Handlers:
         """Return the handlers that have made calls, and that an exception has left."""
         related = list(iter_causes(error, with_contexts=True))
         return [one for one in self._handlers if one.calls and one.errors.select(related)]
+
+    def count_calls(self, error: BaseException) -> Counter[str]:
+        """Return the calls of the handlers that an exception has left, and how many of those each was in."""
+        return Counter(call for one in self.list_left(error) for call in dict.fromkeys(one.calls))
+
+    def describe_left(self, error: BaseException) -> dict[str, dict[str, int]]:
+        """Return the fields that tell this to a run which only replays a step's failure."""
+        calls = dict(islice(self.count_calls(error).items(), _MAX_STORED_CALLS))
+        return {"handled": calls} if calls else {}
 
     def is_final(self, error: BaseException, step: str | None = None) -> bool:
         """Return whether a retry would only raise an exception again, or might not return to its handler.

@@ -339,6 +339,7 @@ class LiveCall:
             if call.key.has_returned and (isinstance(error, BelayError) or not call.definition.atomic):
                 self._calls.request_stop(error)
             value: dict[str, Any] = {"error": store_exception(error, self._run, self._services)}
+            value |= self._calls.handlers.describe_left(error)
         else:
             value = {"cancelled_after": round(time.monotonic() - (call.job_run.started or 0), 3)}
         self._calls.deferred.add(FAILED + call.name, call.header, value, error, call.outer)

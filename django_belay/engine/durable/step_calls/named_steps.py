@@ -331,7 +331,8 @@ class NamedCall:
             return
         if isinstance(error, Exception):
             value: dict[str, Any] = {
-                "error": store_exception(error, self._job_run.run, self._job_run.services)
+                "error": store_exception(error, self._job_run.run, self._job_run.services),
+                **calls.handlers.describe_left(error),
             }
         else:
             value = {"cancelled_after": round(time.monotonic() - (self._job_run.started or 0), 3)}
