@@ -1,4 +1,4 @@
-"""Read the data in Django's objects without using the database.
+"""Read the data in Django's objects. Only ``matches_row()`` uses the database.
 
 Step histories store hashes of the results, so changing a result breaks unfinished jobs.
 """
@@ -6,7 +6,7 @@ Step histories store hashes of the results, so changing a result breaks unfinish
 from __future__ import annotations
 
 from collections.abc import Iterable, ValuesView
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from decimal import ROUND_HALF_EVEN, ROUND_HALF_UP, Decimal
 from functools import lru_cache
 from typing import Any
@@ -14,7 +14,7 @@ from typing import Any
 import django
 from django.core.mail import EmailMessage
 from django.core.paginator import Page
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, router, transaction
 from django.db.models import NOT_PROVIDED, DecimalField, F, Manager, Model, QuerySet
 from django.db.models.expressions import BaseExpression, Col, DatabaseDefault
 from django.db.models.fields.files import FieldFile
@@ -65,6 +65,30 @@ def as_stored(instance: Any, name: str, value: object) -> object:
             rounding = ROUND_HALF_EVEN if is_sqlite else ROUND_HALF_UP
             return value.quantize(Decimal(1).scaleb(-field.decimal_places), rounding)
     return value
+
+
+def reads_as(value: Any, name: str, former: object) -> bool:
+    """Return whether merely reading a model's field has replaced its former value, as django-money's descriptor does."""
+    with suppress(Exception):
+        if issubclass(type(value), Model) and type(former) is not type(vars(value)[name]):
+            copy = object.__new__(type(value))
+            vars(copy).update(vars(value) | {name: former})
+            return bool(getattr(copy, name) == vars(value)[name])
+    return False
+
+
+def matches_row(instance: Any, names: list[str]) -> bool:
+    """Return whether these fields have the values in the instance's row."""
+    with suppress(
+        Exception
+    ):  # One of them isn't a field, the row is gone, or the caller is in an event loop.
+        database = router.db_for_write(type(instance), instance=instance)
+        query = type(instance)._base_manager.using(database).values(*names)
+        # An error must not break the step's transaction.
+        with transaction.atomic(database) if connections[database].in_atomic_block else nullcontext():
+            row = query.get(pk=instance.pk)
+        return all(row[name] == as_stored(instance, name, vars(instance)[name]) for name in names)
+    return False
 
 
 def is_deferrable(instance: Any, name: str) -> bool:

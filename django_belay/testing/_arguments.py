@@ -7,7 +7,13 @@ from typing import Any
 from django_belay._compat import django_values
 from django_belay.engine.durable.arguments import contents
 from django_belay.engine.durable.arguments.argument_changes import Argument
-from django_belay.engine.durable.arguments.fingerprints import NOT_DATA, context_types, fingerprint, is_model
+from django_belay.engine.durable.arguments.fingerprints import (
+    NOT_DATA,
+    context_types,
+    fingerprint,
+    is_lazy_attribute,
+    is_model,
+)
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import is_file
 
@@ -78,5 +84,5 @@ def _read_contents(value: Any, parents: tuple[int, ...]) -> object:
     return {
         name: item
         for name, item in parts.items()
-        if not name.startswith("_") and not contents.is_lazy_attribute(value, name)
+        if not name.startswith("_") and not is_lazy_attribute(value, name)
     }

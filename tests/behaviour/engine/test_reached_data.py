@@ -46,6 +46,10 @@ class Service:
     def rates(self):
         return [time.monotonic()]
 
+    @cached_property
+    def group(self):
+        return saved()
+
     def apply(self, action=id):
         action(self)
 
@@ -195,6 +199,7 @@ def email(ctx):
 @cases(
     private=lambda ctx: Service(_errors=[]).call(lambda self: self._errors.append(1)),
     cached=lambda ctx: [(service := Service()).call(lambda self: self.rates), service.call()],
+    cached_row=lambda ctx: [(service := Service()).call(lambda self: self.group), service.call()],
     ignored=lambda ctx: Service(errors=[]).call_unchecked(reject),
     client=lambda ctx: use(Service(errors=[], lock=threading.Lock()), reject),
     client_on_self=lambda ctx: Service(api=Service(errors=[], lock=threading.Lock())).call(
@@ -294,6 +299,8 @@ def test_other_data_on_self_freezes_the_job(driver, make):
     added=lambda n, ctx: Service(order=1, **{f"option{n}": n}).call(),
     client=lambda n, ctx: Service(api=Service(token=n, lock=threading.Lock())).call(),
     context=lambda n, ctx: Service(ctx=ctx, job=ctx.job).call(),
+    logger=lambda n, ctx: Service(api=Service(log=logging.getLogger(f"shop.run{n}"))).call(),
+    adapter=lambda n, ctx: Service(log=logging.LoggerAdapter(logging.getLogger(), {"run": n})).call(),
     new_instances=lambda n, ctx: Service(groups=[Group(pk=n)]).call(),
 )
 def test_self_may_differ_in_what_is_not_its_public_data(driver, make):
@@ -325,6 +332,12 @@ def test_record_without_the_data_of_self_matches(driver):
     driver.record({"call#1": header.wrap(None)})
     driver.deploy(lambda: Service(order=1).call()).finish()
     assert driver.names == ["call#1"]
+
+
+def test_cached_instance_on_self_is_compared_in_a_job_of_2_0(driver):
+    arguments = {"self": fingerprint({"group": saved()})}
+    driver.record({"call#1": Header(call="call#1", position="#1", arguments=arguments, version=3).wrap(None)})
+    driver.deploy(lambda: Service(group=saved()).call()).finish()
 
 
 # Read-only mappings

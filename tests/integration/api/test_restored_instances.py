@@ -609,6 +609,46 @@ def test_price_can_be_read(amount):
     assert (finish(start(main)), done, reported()) == ("succeeded", [Money(amount, "EUR")], "")
 
 
+@pytest.mark.parametrize("amount", [5, 7])
+def test_reading_a_price_does_not_change_it(amount):
+    pk = Invoice.objects.create(total=Money(5, "EUR")).pk
+
+    def main(ctx):
+        invoice = Invoice.objects.get(pk=pk)
+
+        def quote():
+            if amount != 5:
+                invoice.total = Money(amount, "EUR")
+            return str(invoice.total)
+
+        ctx.step("quote", quote)
+        ctx.wait_signal("go")
+
+    handle = start(main)
+    assert finish(handle) == "succeeded" if amount == 5 else freezes(handle)
+
+
+@pytest.mark.parametrize("write", ["update", "bulk_update"])
+def test_field_that_steps_write_without_save_may_get_its_first_value_again(write):
+    pk = Sale.objects.create().pk
+
+    @step
+    def mark(sale, status):
+        if write == "update":
+            Sale.objects.update(status=status)
+            sale.refresh_from_db()
+        else:
+            sale.status = status
+            Sale.objects.bulk_update([sale], ["status"])
+
+    def main(ctx):
+        mark(sale := Sale.objects.get(pk=pk), "syncing")
+        mark(sale, "new")
+        ctx.wait_signal("go")
+
+    assert finish(start(main)) == "succeeded"
+
+
 def test_refreshed_price_keeps_newer_data():
     def main(ctx):
         update(invoice := Invoice(total=Money(5, "EUR")))

@@ -36,7 +36,6 @@ from django_belay.engine.durable.arguments.contents import (
     SCALARS,
     holds_only_data,
     is_inert,
-    is_lazy_attribute,
     is_plain_object,
     is_python_object,
     list_parts,
@@ -51,6 +50,7 @@ from django_belay.engine.durable.arguments.fingerprints import (
     UNKNOWN,
     context_types,
     fingerprint,
+    is_lazy_attribute,
     is_model,
 )
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
@@ -249,7 +249,7 @@ class Argument:
         index = self._find_changed_container(repeated)
         if index is not None:
             effects["container"] = index
-        if sets := list(islice(self._iter_sets(), _MAX_SETS)):
+        if sets := [one for one in islice(self._iter_sets(), _MAX_SETS) if not self._is_in_row(*one[:2])]:
             effects["sets"] = sets
         if effects and result is self.value:
             effects["returned"] = True
@@ -268,6 +268,11 @@ class Argument:
                 # If a row has any new value, the step has refreshed the instance, or its change has been saved since.
                 for names in [changed] if is_model(item) else [[name] for name in changed]:
                     yield [index, names, _hash_attributes(before, names)]
+
+    def _is_in_row(self, index: int, names: list[str]) -> bool:
+        """Return whether changed fields were written without ``save()``, or loaded. The row may change back later."""
+        item = self.watched[index].value
+        return is_model(item) and self.django.matches_row(item, names)
 
     def _stop_comparing_changed(self) -> None:
         """Keep the arguments of later steps from hashing the objects that this step may have changed."""
@@ -301,7 +306,8 @@ class Argument:
             may_be_client = type(before.get(name)) in SCALARS or is_python_object(item)
             is_data = type(now.get(name)) is _Outline
             is_client_or_file = may_be_client and not is_data and fingerprint(item) == NOT_DATA
-            if not (is_lazily_loaded or is_saved or is_client_or_file):
+            is_converted = is_data and may_be_client and self.django.reads_as(value, name, before.get(name))
+            if not (is_lazily_loaded or is_saved or is_client_or_file or is_converted):
                 names.append(name)
         return names
 

@@ -14,7 +14,7 @@ from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from logging import Logger
+from logging import Logger, LoggerAdapter
 from pathlib import PurePath
 from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any
@@ -26,6 +26,7 @@ from django_belay.engine.durable.arguments.fingerprints import (
     UNKNOWN,
     context_types,
     describe,
+    is_lazy_attribute,
     is_model,
     is_read_only_mapping,
 )
@@ -38,6 +39,8 @@ SCALARS = frozenset(
 JSON_SCALARS = (str, int, float, bool, type(None))
 _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
 _DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)
+# A logger leads to all others in its process, and an adapter often describes the run.
+_LOGGERS = (Logger, LoggerAdapter)
 FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 #: The number of items that an outline has at most, and the number of characters that it has of a text.
 MAX_ITEMS, _MAX_TEXT = 200, 1_000
@@ -64,7 +67,7 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
     if issubclass(cls, (*_COLLECTIONS, bytearray)) or is_read_only_mapping(value):
         if len(value) > room:
             return f"{len(value)} items"
-    elif _is_own(cls):
+    elif _is_own(cls) or issubclass(cls, _LOGGERS):
         return UNKNOWN
     items = read_items(value)
     if items is None and is_plain_object(value):
@@ -94,7 +97,7 @@ def is_plain_object(value: object, depth: int = 2) -> bool:
 def is_inert(value: object, depth: int = 2) -> bool:
     """Return whether an object can hold this value without being a client."""
     cls = type(value)
-    if cls in SCALARS or _has_data_type(value) or cls is Logger or _is_own(cls):
+    if cls in SCALARS or _has_data_type(value) or issubclass(cls, _LOGGERS) or _is_own(cls):
         return True
     return depth > 0 and is_plain_object(value, depth - 1)
 
@@ -195,9 +198,3 @@ def is_python_object(value: object) -> bool:
     """Return whether a value keeps its state in attributes that a class written in Python has set."""
     cls = type(value)
     return cls is SimpleNamespace or (inspect.isfunction(cls.__init__) and not issubclass(cls, _DATA_TYPES))
-
-
-def is_lazy_attribute(value: object, name: str) -> bool:
-    """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
-    member = getattr(type(value), name, None)
-    return hasattr(member, "__get__") and type(member) is not MemberDescriptorType

@@ -13,11 +13,11 @@ from decimal import MAX_PREC, Context, Decimal
 from enum import Enum
 from hashlib import sha256
 from pathlib import PurePath
-from types import MappingProxyType
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any
 from uuid import UUID
 
-from django_belay.engine.durable.arguments.legacy.fingerprints import ignores_read_only_mappings
+from django_belay.engine.durable.arguments.legacy.fingerprints import has_old_fingerprints
 
 UNKNOWN = "?"
 _MAX_DEPTH = 64
@@ -38,9 +38,19 @@ def fingerprint_argument(name: str, value: object) -> str:
     if name == "self" and describe(value) == UNKNOWN:
         attributes = getattr(value, "__dict__", {}).items()
         value = {
-            key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or is_model(item)
+            key: item
+            for key, item in attributes
+            if key.rpartition("_")[2] in ("id", "pk") or is_model(item)
+            # A replay lacks the cached properties that steps have loaded.
+            if not is_lazy_attribute(value, key) or has_old_fingerprints()
         }
     return fingerprint(value)
+
+
+def is_lazy_attribute(value: object, name: str) -> bool:
+    """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
+    member = getattr(type(value), name, None)
+    return hasattr(member, "__get__") and type(member) is not MemberDescriptorType
 
 
 def is_model(value: object) -> bool:
@@ -50,7 +60,7 @@ def is_model(value: object) -> bool:
 
 
 def is_read_only_mapping(value: object) -> bool:
-    return issubclass(type(value), _READ_ONLY_MAPPINGS) and not ignores_read_only_mappings()
+    return issubclass(type(value), _READ_ONLY_MAPPINGS) and not has_old_fingerprints()
 
 
 def describe(value: object, parents: tuple[int, ...] = ()) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from django_belay.engine.caller.current import find_caller
 
 
-def ignores_read_only_mappings() -> bool:
-    """Return whether a ``frozendict`` or a ``MappingProxyType`` is not data for the calling job."""
+def has_old_fingerprints() -> bool:
+    """Return whether the calling job ignores read-only mappings, and counts the cached properties of ``self``."""
     caller = find_caller()
     if caller is None or not (caller[0].has_calls and caller[0].steps.has_history):
         return False
