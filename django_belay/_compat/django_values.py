@@ -79,9 +79,8 @@ def reads_as(value: Any, name: str, former: object) -> bool:
 
 def matches_row(instance: Any, names: list[str]) -> bool:
     """Return whether these fields have the values in the instance's row."""
-    with suppress(
-        Exception
-    ):  # One of them isn't a field, the row is gone, or the caller is in an event loop.
+    # This fails if one of them isn't a field, the row is gone, or the caller is in an event loop.
+    with suppress(Exception):
         database = router.db_for_write(type(instance), instance=instance)
         query = type(instance)._base_manager.using(database).values(*names)
         # An error must not break the step's transaction.

@@ -287,7 +287,7 @@ class Handlers:
         return Counter(call for one in self.list_left(error) for call in dict.fromkeys(one.calls))
 
     def describe_left(self, error: BaseException) -> dict[str, dict[str, int]]:
-        """Return the fields that tell this to a run which only replays a step's failure."""
+        """Return ``count_calls()`` as fields of a step's failure, for the runs that only replay it."""
         calls = dict(islice(self.count_calls(error).items(), _MAX_STORED_CALLS))
         return {"handled": calls} if calls else {}
 
