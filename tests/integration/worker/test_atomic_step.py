@@ -118,7 +118,11 @@ def test_cancel_during_the_step_takes_effect_after_the_commit(bench: Workbench) 
         create("x")
         bench.storage.control(Cancel(reason="operator"), [ctx.id], now=bench.clock.now())
 
-    row = bench.run_once(lambda ctx: ctx.step("a", body, ctx, atomic=True))
+    def job(ctx: JobContext) -> None:
+        ctx.step("a", body, ctx, atomic=True)
+        ctx.step("b", create, "y")
+
+    row = bench.run_once(job)
     assert (row.state, groups()) == ("cancelled", ["x"])
 
 
