@@ -28,6 +28,7 @@ UNSAFE_MODULES = {
 PICKLED = {
     "_compat/cpython.py:<module>": "only wraps the start of a process",
     "_compat/process_forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
+    "_compat/thread_pools.py:bind_pool_calls": "only wraps the methods of a pool",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
     "engine/isolated/pipe.py:<module>": "isolated jobs have the same privileges as their worker",
     "engine/processes/programs.py:<module>": "only records the ids of processes that jobs start",
