@@ -38,6 +38,7 @@ TURNS = 30
 PAUSE = timedelta(milliseconds=30)
 #: The worker's settings. Jobs that use the ORM run one at a time, so that they need no new connections.
 SETTINGS = {
+    "ENCRYPTION_KEYS": [],  # With keys, sending a message first reads whether its recipient is encrypted.
     "LEASE_TTL": 600,
     "QUEUES": {
         "plain": 10,
