@@ -494,8 +494,17 @@ def test_lost_change_of_concurrent_steps_freezes_the_job(driver, shape):
     assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
 
 
+class SlowSubmitter(ThreadPoolExecutor):
+    """A pool whose calls start before ``submit()`` returns."""
+
+    def _adjust_thread_count(self):
+        super()._adjust_thread_count()
+        time.sleep(0.03)
+
+
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, SlowSubmitter])
 @pytest.mark.parametrize("fails", [False, True])
-def test_job_may_collect_results_on_self_while_its_steps_run(driver, fails):
+def test_job_may_collect_results_on_self_while_its_steps_run(driver, fails, pool_class):
     failures = [] if fails else [None]
 
     def job(ctx):
@@ -507,7 +516,7 @@ def test_job_may_collect_results_on_self_while_its_steps_run(driver, fails):
             gallery.call(lambda _: number and has_result.wait())
             return number
 
-        with ThreadPoolExecutor(2) as pool:
+        with pool_class(2) as pool:
             for result in pool.map(resize, range(3)):
                 gallery.done.insert(0 if ctx.attempt % 2 else 9, result)  # Threads may finish in any order.
                 has_result.set()

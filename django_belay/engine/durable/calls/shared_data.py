@@ -23,6 +23,7 @@ from functools import cached_property
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django_belay.engine.caller.current import pool_task
 from django_belay.engine.caller.threads import starters
 from django_belay.engine.durable.arguments.contents import outline, read_state
 from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
@@ -173,6 +174,8 @@ def is_alone(calls: Calls) -> bool:
 
 def has_threads(calls: Calls) -> bool:
     """Return whether a pool call of the run is unfinished, or one of its threads that is not a daemon."""
+    if pool_task.get():  # A call can start before its future is in ``pool_calls``.
+        return True
     if calls.pool_calls and not all(future.done() for future in list(calls.pool_calls)):
         return True
     return bool(starters) and any(

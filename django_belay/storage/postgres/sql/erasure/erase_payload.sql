@@ -44,8 +44,9 @@ WITH link AS MATERIALIZED ({links}), job AS (
 ), children AS (
   UPDATE belay_jobs AS j SET unique_key = '$spawn:' || j.parent_id || ':(erased):' || j.id
    WHERE j.parent_id = ANY(ARRAY(SELECT erased.id FROM erased)) AND j.id > j.parent_id
-     AND j.state || '' IN ('succeeded', 'failed', 'cancelled') AND starts_with(j.unique_key || '', '$spawn:')
-     AND j.unique_key <> '$spawn:' || j.parent_id || ':(erased):' || j.id
+     AND j.state || '' IN ('succeeded', 'failed', 'cancelled') AND starts_with(COALESCE(j.unique_key, ''), '$spawn:')
+     -- COALESCE keeps the planner from scanning the index of the jobs that have a key.
+     AND COALESCE(j.unique_key, '') <> '$spawn:' || j.parent_id || ':(erased):' || j.id
 ), steps AS (
   UPDATE belay_steps AS s
      SET value = CASE WHEN s.value IS NOT NULL THEN convert_to('{"$erased":true}', 'UTF8') END,
