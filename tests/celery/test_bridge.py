@@ -276,7 +276,8 @@ def test_erasing_by_tag_covers_a_chords_body_and_tasks_that_predate_tags(project
 
     project.manage("belay_jobs", "erase", "--tag=customer=7")
     assert [count_letters(project, pk) for pk in (7, 8, 9)] == [0, *counts[1:]]
-    assert sum("'unrelated'" in text for text in call(project, LIST_ARGUMENTS).splitlines()) == 1  # The chord's.
+    # Only the chord's arguments remain.
+    assert sum("'unrelated'" in text for text in call(project, LIST_ARGUMENTS).splitlines()) == 1
 
     [shared] = {*find_text(project, "letter 8")} & {*find_text(project, "letter 9")}
     for _ in range(2):

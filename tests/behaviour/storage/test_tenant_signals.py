@@ -35,7 +35,8 @@ def park(store: Storage, clock: SimClock, *, is_race: bool) -> list[int]:
 @pytest.mark.parametrize("how", ["put", "after commit", "sweep", "while frozen"])
 def test_signal_wakes_only_its_tenant(store: Storage, clock: SimClock, how: str, is_race: bool) -> None:
     ids = park(store, clock, is_race=is_race)
-    assert store.resettle_signals(now=(now := clock.advance(1))) == 0
+    now = clock.advance(1)
+    assert store.resettle_signals(now=now) == 0
     if how == "while frozen":
         store.control(Freeze(), ids, now=now)
     (store.write_signal if how in ("after commit", "sweep") else store.put_signal)(OWN, "go", 1, now=now)
@@ -56,7 +57,9 @@ def test_tenant_clears_its_own_and_the_public_signal(store: Storage, clock: SimC
     for scopes in [OWN], ["order:1"], [OWN, "order:1"], []:
         for scope in scopes:
             store.put_signal(scope, "go", 1, now=now)
-        existed = store.clear_signal_in_run(lease, OWN, "go", now=now) if in_run else store.clear_signal(OWN, "go")
+        existed = (
+            store.clear_signal_in_run(lease, OWN, "go", now=now) if in_run else store.clear_signal(OWN, "go")
+        )
         assert existed is bool(scopes)
         assert store.find_signal([OWN, "order:1"], "go") is None
     assert store.find_signal([other], "go")
