@@ -276,8 +276,9 @@ def test_erasing_by_tag_covers_a_chords_body_and_tasks_that_predate_tags(project
 
     project.manage("belay_jobs", "erase", "--tag=customer=7")
     assert [count_letters(project, pk) for pk in (7, 8, 9)] == [0, *counts[1:]]
-    # Only the chord's arguments remain.
-    assert sum("'unrelated'" in text for text in call(project, LIST_ARGUMENTS).splitlines()) == 1
+    # The chord's arguments remain. So do its body's, if the task that sent it had no tags yet.
+    unrelated = sum("'unrelated'" in text for text in call(project, LIST_ARGUMENTS).splitlines())
+    assert unrelated == (2 if is_tagged_later else 1)
 
     [shared] = {*find_text(project, "letter 8")} & {*find_text(project, "letter 9")}
     for _ in range(2):
