@@ -174,6 +174,8 @@ def test_worker_survives_a_database_crash(
 ) -> None:
     if not postgres_server.can_restart:
         pytest.skip(f"{postgres_server} cannot be restarted from here")
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CHECKPOINT")  # Otherwise recovery replays the earlier tests, which can take minutes.
     with_steps = jobs.runs_steps.enqueue(name="w", count=4, hold_at=2)
     ids = [jobs.marks.enqueue(name="m").id for _ in range(20)]
     worker = start_worker(LEASE_TTL=10)
