@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
@@ -106,7 +107,10 @@ def to_stored(row: CronRow, zones: Zones | None = None) -> CronRow:
 
 def split_details(entry: CronRow) -> tuple[CronRow, dict[str, JSON]]:
     """Return a schedule as it was given to ``to_stored()``, and what that has added to its ``meta``."""
-    details = get_details(entry.opts.get("meta")) if isinstance(entry.opts, dict) else {}
+    if not isinstance(options := _unwrap_keywords(entry.opts), dict):
+        return entry, {}
+    entry = replace(entry, opts={name: _unwrap_keywords(value) for name, value in options.items()})
+    details = get_details(entry.opts.get("meta"))
     if not details:
         return entry, details
     input, options = copy_value(entry.input), dict(entry.opts)
@@ -115,6 +119,14 @@ def split_details(entry: CronRow) -> tuple[CronRow, dict[str, JSON]]:
     if meta := without_details(options.pop("meta")):
         options["meta"] = meta
     return replace(entry, input=input, opts=options), details
+
+
+def _unwrap_keywords(value: JSON) -> JSON:
+    """Return the object for a keyword list, which the Elixir SDK stores as ``{"$kw": ...}``, or else the value."""
+    if isinstance(value, dict) and value.keys() == {"$kw"}:
+        with suppress(TypeError, ValueError):
+            return dict(value["$kw"])
+    return value
 
 
 def is_pause(row: CronRow) -> bool:

@@ -129,7 +129,10 @@ def _uni(snapshot: Snapshot) -> Findings:
 
 
 def _budget(snapshot: Snapshot) -> Findings:
-    steps = Counter(step.job_id for step in snapshot.steps if step.usd_micros)
+    # The reference counts every row, so a record of arguments would fail its check.
+    steps = Counter(
+        step.job_id for step in snapshot.steps if step.usd_micros or step.name.startswith("$saved:")
+    )
     violations, count = [], 0
     for job in snapshot.jobs.values():
         if job.kind != "Soak.Budget":
@@ -139,9 +142,7 @@ def _budget(snapshot: Snapshot) -> Findings:
         # A step that runs twice is charged twice (§8.2), so fewer than three can exceed the budget.
         is_spent = steps[job.id] <= 3 and job.spent_usd_micros > (job.budget_usd_micros or 0)
         if job.state != "failed" or errors[-1:] != ["budget_exceeded"] or not is_spent:
-            violations.append(
-                f"job {job.id} is {job.state} ({errors!r:.60}) after {steps[job.id]} paid steps"
-            )
+            violations.append(f"job {job.id} is {job.state} ({errors!r:.60}) after {steps[job.id]} steps")
     return count, violations
 
 

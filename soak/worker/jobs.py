@@ -63,11 +63,13 @@ def awaiter(ctx: JobContext) -> dict[str, Any]:
 
 @job(kind="Soak.Budget", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def budget(ctx: JobContext) -> None:
+    # The reference's check counts every row of belay_steps, and a step's arguments would be recorded in one.
+    def body() -> None:
+        record_effect(ctx.id, name, ctx.attempt)
+
     for number in range(1, 6):
         name = f"b{number}"
-        ctx.step(
-            name, record_effect, ctx.id, name, ctx.attempt, cost=Cost(usd="0.20"), ignore_args=["attempt"]
-        )
+        ctx.step(name, body, cost=Cost(usd="0.20"))
 
 
 @job(kind="Soak.Uni", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)

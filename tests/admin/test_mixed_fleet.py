@@ -67,6 +67,38 @@ def test_scheduler_leaves_an_elixir_schedule(belay_clock: SimClock, caplog: pyte
     assert message.startswith("Skipping schedule 'theirs'")
 
 
+UNIQUE = {"key": "digest", "within": 86_400}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"priority": 3, "unique": {"$kw": UNIQUE}},
+        {"priority": 3, "unique": {"$kw": list(UNIQUE.items())}},
+        {"$kw": {"priority": 3, "unique": {"$kw": UNIQUE}}},
+        {"$kw": [["priority", 3], ["unique", {"$kw": list(UNIQUE.items())}]]},
+    ],
+)
+def test_elixir_schedule_with_keyword_lists_fires_a_python_kind(
+    belay_clock: SimClock, options: dict[str, Any]
+) -> None:
+    put_elixir_cron(jobs.echo.kind, **options)
+    execute("UPDATE belay_crons SET input = %s", '{"value": 1}')
+    stored, schedule = Cron.objects.get().opts, schedules.get("theirs")
+    assert (schedule.problem, schedule.options) == (None, {"priority": 3, "unique": UNIQUE})
+    schedules.pause("theirs")
+    schedules.resume("theirs")
+    run_scheduler(belay_clock)
+    assert list(Job.objects.values_list("priority", "unique_mode")) == [(3, "window")]
+    assert Cron.objects.get().opts == stored  # Elixir still reads it.
+
+
+@pytest.mark.parametrize("value", [7, "text", [1], None])
+def test_malformed_keyword_list_is_a_problem(value: object) -> None:
+    put_elixir_cron(jobs.echo.kind, unique={"$kw": value})
+    assert "unique option takes 'key'" in str(schedules.get("theirs").problem)
+
+
 def test_controls_do_not_take_over_an_elixir_schedule(belay_clock: SimClock) -> None:
     put_elixir_cron(schedule_in=5)
     assert schedules.pause("theirs").paused

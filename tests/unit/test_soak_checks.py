@@ -57,6 +57,13 @@ def test_check_detects_violation(check: str, corrupt: Callable[[Snapshot], objec
     assert check in [result.name for result in run_checks(snapshot) if not result.passed]
 
 
+def test_budget_check_counts_reserved_steps_as_the_reference_does() -> None:
+    snapshot = valid_snapshot()
+    last = next(step for step in snapshot.steps if step.name == "b3")
+    snapshot.steps.append(replace(last, name="$saved:b3:0", usd_micros=0))
+    assert [result.name for result in run_checks(snapshot) if not result.passed] == ["budget"]
+
+
 def test_step_that_ran_twice_can_exceed_the_budget() -> None:
     snapshot = valid_snapshot()
     last = next(step for step in snapshot.steps if step.name == "b3")

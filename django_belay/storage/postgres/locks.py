@@ -1,6 +1,9 @@
 """Advisory locks for state transitions.
 
 To avoid deadlocks, every transaction locks workflows first, then signal scopes, then job rows by ID.
+
+Scopes are in the bytewise order of their names, in which the Elixir SDK locks those of a parking job. Among
+themselves, workflows and ``job:`` scopes are in hash order, which a site that still runs 2.0 uses.
 """
 
 from __future__ import annotations
@@ -18,7 +21,6 @@ ADVISORY_WAIT_FACTOR = 2
 # or a job holds the GIL. This must far exceed the time that a transition spends between two statements.
 MAX_IDLE_MS = 60_000
 
-_WORKFLOW, _SCOPE, _ALL_SCOPES = 1, 2, 3
 # This SDK shares this lock whenever it sends a signal. See ``lock_scope.sql``.
 _ALL_SCOPES_LOCK = "belay_x_all_scopes"
 
@@ -39,7 +41,7 @@ def lock(
     all_scopes: bool = False,
     wait_ms: int | None = None,
 ) -> Reply:
-    """Lock workflows and then signal scopes, each in hash order, until the transaction ends (§7, §8.1).
+    """Lock workflows and then signal scopes, until the transaction ends (§7, §8.1).
 
     The request is sent with the transaction's next statement, or when the returned function is called.
     If a transaction calls this twice, pass all workflows in the first call and all scopes in the second.
@@ -50,12 +52,17 @@ def lock(
         Contended: A lock was held for longer than ``wait_ms * ADVISORY_WAIT_FACTOR``. With ``None``, only the
             statement timeout applies.
     """
-    keys = {(_WORKFLOW, names.workflow_lock(workflow)) for workflow in workflows}
-    keys |= {(_SCOPE, names.scope_lock(scope)) for scope in scopes}
+    classes = {names.workflow_lock(workflow): 0 for workflow in workflows}
+    # Python orders strings as their UTF-8 bytes are ordered. The statement orders each class by hash.
+    rank, was_job = 0, False
+    for scope in sorted(set(scopes)):
+        is_job = scope.startswith("job:")
+        rank += not (is_job and was_job)
+        classes[names.scope_lock(scope)], was_job = rank, is_job
     if all_scopes:
-        keys.add((_ALL_SCOPES, _ALL_SCOPES_LOCK))
-    if not keys:
+        classes[_ALL_SCOPES_LOCK] = rank + 1
+    if not classes:
         return list
     timeouts = timeout_params(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR)
-    params = {"classes": [key[0] for key in keys], "names": [key[1] for key in keys], **timeouts}
+    params = {"classes": list(classes.values()), "names": list(classes), **timeouts}
     return transaction.send("lock_advisory", params)
