@@ -269,6 +269,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``queue``: The name of the queue. Defaults to ``"default"``.
     - ``priority``: An integer. Lower values run first. Defaults to 0.
     - ``max_attempts``: The number of attempts before the job fails. Defaults to ``MAX_ATTEMPTS``.
+    - ``retry_for``: How long exceptions are retried, counted from the first. A finished step or a wait restarts the
+      period. Only crashes and mismatches then count against ``max_attempts``.
     - ``backoff``: The retry delays, as a list of durations or as a function of the attempt number, which
       starts at 1. Defaults to ``BACKOFF``.
     - ``retry_on``: The exception classes that cause a retry. By default, all do.

@@ -136,6 +136,7 @@ class JobOptions:
     queue: str = "default"
     priority: int = 0
     max_attempts: int | None = None
+    retry_for: float | None = None
     backoff: BackoffOption | None = None
     retry_on: tuple[type[BaseException], ...] | None = None
     give_up_on: tuple[type[BaseException], ...] = ()

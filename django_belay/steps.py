@@ -49,7 +49,7 @@ __all__ = [
 F = TypeVar("F", bound=Callable[..., Any])
 _Errors = type[Exception] | Sequence[type[Exception]]
 
-_JOB_OPTIONS = ("timeout", "max_attempts", "backoff", "retry_on", "give_up_on", "wait_in_place")
+_JOB_OPTIONS = ("timeout", "max_attempts", "retry_for", "backoff", "retry_on", "give_up_on", "wait_in_place")
 # The attribute that has a step's name. Bound methods and the wrappers of other decorators have it too.
 _STEP_NAME = "_belay_step_name"
 
@@ -72,6 +72,7 @@ def step(
     ignore_args: Collection[str] = (),
     timeout: Duration | None = None,
     max_attempts: int = ...,
+    retry_for: Duration | None = None,
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
@@ -107,6 +108,7 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
     - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
+    - ``retry_for``: How long exceptions are retried, counted from the first. Use it in place of ``max_attempts``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 3.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts. They neither
       stop the job's retries nor run its compensations.
@@ -167,6 +169,8 @@ def _decorate(
     )
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
     given = {option for option, value in options.items() if value is not None}
+    if {"max_attempts", "retry_for"} <= given:
+        raise ConfigurationError(f"{where}: retry_for replaces max_attempts, so set only one of them.")
     definition = StepDefinition(
         function=function,
         signature=signature,

@@ -63,6 +63,7 @@ class CodeOptions(TypedDict, total=False):
     """Options that have no column. Workers read them from the job's definition."""
 
     backoff: Callable[[int], Duration] | Sequence[Duration] | None
+    retry_for: Duration | None
     retry_on: Errors | None
     give_up_on: Errors
     timeout: Duration | None
@@ -337,6 +338,7 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "queue": check_name,
     "priority": _check_integer,
     "max_attempts": lambda label, value: None if value is None else _check_integer(label, value, minimum=1),
+    "retry_for": _check_seconds,
     "backoff": _check_backoff,
     "retry_on": lambda label, value: None if value is None else check_errors(label, value),
     "give_up_on": check_errors,

@@ -38,6 +38,10 @@ MARKS: Final = ("dismissed", "expected")
 MISMATCH: Final = "mismatch"
 #: The key of the number of attempts that mismatches have added since the job was last frozen.
 ADDED_ATTEMPTS: Final = "added_attempts"
+#: The key of the start of the period in which ``retry_for`` has retried the error.
+FAILING_SINCE: Final = "failing_since"
+#: The key that is true if the error was the last of such a period.
+OUT_OF_TIME: Final = "out_of_time"
 #: The key that is true if ``steps`` did not raise the error, but one that the job was handling.
 IN_HANDLER: Final = "in_handler"
 
@@ -219,7 +223,7 @@ def mark_dismissed(errors: JSON) -> list[JSON]:
 
 
 _ESSENTIAL_KEYS: Final = frozenset(
-    {"error", "reason", "type", "location", "at", "traceback", "detail", DIFFERENCE}
+    {"error", "reason", "type", "location", "at", "traceback", "detail", DIFFERENCE, FAILING_SINCE}
 )
 
 

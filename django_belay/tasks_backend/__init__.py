@@ -72,10 +72,19 @@ logger = get_logger("django_belay.client")
 ROW_OPTIONS = ("max_attempts", "unique", "serial", "budget", "meta", "partition_key", "deadline", "encrypted")
 
 #: Options of ``@task`` that workers read from the task's definition.
-CODE_OPTIONS = ("backoff", "retry_on", "give_up_on", "timeout", "expires", "on_failure")
+CODE_OPTIONS = ("retry_for", "backoff", "retry_on", "give_up_on", "timeout", "expires", "on_failure")
 
 #: Options for which ``TASKS[alias]["OPTIONS"]`` can set a default.
-BACKEND_OPTIONS = ("max_attempts", "backoff", "retry_on", "give_up_on", "timeout", "expires", "encrypted")
+BACKEND_OPTIONS = (
+    "max_attempts",
+    "retry_for",
+    "backoff",
+    "retry_on",
+    "give_up_on",
+    "timeout",
+    "expires",
+    "encrypted",
+)
 
 _ALL_OPTIONS = (*BACKEND_OPTIONS, "worker_loop")
 _DJANGO_OPTIONS = ("priority", "queue_name", "run_after", "backend")
@@ -95,6 +104,7 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
     partition_key: str | None = field(default=None, hash=False)
     deadline: datetime | Duration | None = field(default=None, hash=False)
     encrypted: bool | None = field(default=None, hash=False)
+    retry_for: Duration | None = field(default=None, hash=False)
     backoff: BackoffOption | None = field(default=None, hash=False)
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None = field(default=None, hash=False)
     give_up_on: type[BaseException] | Sequence[type[BaseException]] | None = field(default=None, hash=False)
@@ -140,8 +150,8 @@ class BelayBackend(BaseTaskBackend):
     """Stores tasks as jobs in the storage backend that ``BELAY`` configures.
 
     The job's kind is the task's dotted path, and its input is ``{"args": [...], "kwargs": {...}}``.
-    ``OPTIONS`` can set the default ``max_attempts``, ``backoff``, ``retry_on``, ``give_up_on``, ``timeout``,
-    ``expires`` and ``encrypted``. It accepts dotted paths in place of exception classes.
+    ``OPTIONS`` can set the default ``max_attempts``, ``retry_for``, ``backoff``, ``retry_on``, ``give_up_on``,
+    ``timeout``, ``expires`` and ``encrypted``. It accepts dotted paths in place of exception classes.
     With ``"worker_loop": True``, async tasks run in the worker's event loop instead of a new one each.
     """
 

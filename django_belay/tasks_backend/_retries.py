@@ -19,8 +19,8 @@ def note_retries(options: JobOptions) -> JobOptions:
 
 
 def asks_for_retries(options: JobOptions) -> bool:
-    given = (options.max_attempts, options.backoff, options.retry_on)
-    return given != (None, None, None) or bool(options.give_up_on)
+    given = (options.max_attempts, options.retry_for, options.backoff, options.retry_on)
+    return any(one is not None for one in given) or bool(options.give_up_on)
 
 
 def make_errors_final(run: Run, default_attempts: int) -> None:

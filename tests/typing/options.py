@@ -35,11 +35,11 @@ def notify(user_id, copies: int = 1) -> None: ...
 def ship(ctx, order_id: int) -> None: ...
 
 
-@step(timeout="30s", backoff=["1s", 5], wait_in_place="2s")
+@step(timeout="30s", retry_for="2h", backoff=["1s", 5], wait_in_place="2s")
 def call_carrier() -> None: ...
 
 
-@job(retention={"succeeded": "30d", "failed": None})
+@job(retention={"succeeded": "30d", "failed": None}, retry_for=timedelta(hours=2))
 def audited() -> None: ...
 
 

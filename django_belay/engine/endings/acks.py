@@ -28,18 +28,20 @@ from django_belay.contract.outcome import (
     Snoozed,
     reclaim_outcome,
 )
+from django_belay.engine.endings import periods
 from django_belay.engine.endings.accidents import Records, may_apply
 from django_belay.engine.endings.decision import Ending, Rules, decide
 from django_belay.engine.endings.on_failure import build_follow_ups, find_job
-from django_belay.engine.endings.outcomes import build_error_entry
+from django_belay.engine.endings.outcomes import build_error_entry, is_timed, primary_exception
 from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import StorageError
+from django_belay.exceptions import Interrupt, StorageError, Timeout
 from django_belay.records.compensations import DECLARED, FREEZES_KEY
 from django_belay.records.encrypted_errors import encrypt_entry
 from django_belay.records.lines import holds_turn
 from django_belay.records.messages import link_to
+from django_belay.records.reserved import CLEANUP
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
@@ -84,6 +86,10 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
     """Gather what ``decide()`` needs, and return its ack, or ``None`` if the lease is lost. This may block."""
     job, definition, settings = claim.job, claim.definition, services.options
     options = definition.options if definition else JobOptions()
+    if options.retry_for and job.kind.startswith(CLEANUP):  # It keeps the attempts that every cleanup gets.
+        options = replace(options, retry_for=None)
+    if options.retry_for:
+        ending = _add_period(ending, job, options, services)
     holds = holds_turn(job.meta)
     may_freeze = holds or job.parent_id is not None
     finds_accidents = ending.is_final(job, options) and may_apply(job.kind, definition, may_freeze=may_freeze)
@@ -104,6 +110,20 @@ def conclude(claim: Run | Claim, ending: Ending, services: Services) -> Ack | No
     return None if outcome is None else build_ack(claim, outcome, services)
 
 
+def _add_period(ending: Ending, job: Job, options: JobOptions, services: Services) -> Ending:
+    """Return an ending with the period of ``retry_for``, if that decides whether its error is retried."""
+    error = ending.error and primary_exception(ending.error)
+    is_failure = isinstance(error, Timeout) or not isinstance(error, Interrupt)
+    if error is None or not is_failure or not is_timed(error, options) or ending.is_final(job, options):
+        return ending
+    since, now = None, services.clock.now()
+    if failure := periods.find_failure(job):
+        records = _read_records(services, job, options, ending.records) or {}
+        since = periods.find_start(failure, records.values())
+    period = periods.Period.measure(options.retry_for or 0, since, now)
+    return ending._replace(period=period, is_out_of_time=not period.has_room(error, job, now))
+
+
 def _read_records(services: Services, job: Job, options: JobOptions, known: Records | None) -> Records | None:
     """Return a job's records, or ``None`` if the storage fails."""
     if options.chunk is not None:
@@ -114,7 +134,7 @@ def _read_records(services: Services, job: Job, options: JobOptions, known: Reco
     try:
         return {step.name: step for step in services.storage.pinned_to([job]).get_steps(job.id)}
     except StorageError as error:
-        message = "Could not read the step history of job %s to find out whether it has work to undo: %s"
+        message = "Could not read the step history of job %s to decide how its attempt ends: %s"
         worker_log.warning(message, job.id, error, extra=job_log_fields(job))
         return None
 

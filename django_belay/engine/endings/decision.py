@@ -24,7 +24,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from django_belay.contract.error_entry import named_entry, step_field
+from django_belay.contract.error_entry import FAILING_SINCE, OUT_OF_TIME, named_entry, step_field
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.outcome import (
@@ -41,9 +41,11 @@ from django_belay.contract.outcome import (
     Outcome,
     Retried,
     Snoozed,
+    iso,
 )
 from django_belay.engine.endings import accidents, outcomes
 from django_belay.engine.endings.mismatches import classify_mismatch, find_difference, find_mismatch
+from django_belay.engine.endings.periods import Period
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import Decline, Halt
 from django_belay.exceptions import (
@@ -77,6 +79,8 @@ class Ending(NamedTuple):
         is_retry_free: Whether a ``RetryAfter`` snoozes the job instead of consuming the attempt.
         has_advanced: Whether a step has finished since the last failure, which restarts the count of zero delays.
         records: The job's records, unless they are unknown.
+        period: The period of ``retry_for``, if that limits the retries of the error.
+        is_out_of_time: Whether that period has no room for another attempt.
     """
 
     error: BaseException | None = None
@@ -88,6 +92,8 @@ class Ending(NamedTuple):
     is_retry_free: bool = False
     has_advanced: bool = False
     records: accidents.Records | None = None
+    period: Period | None = None
+    is_out_of_time: bool = False
 
     def with_error(self, error: BaseException) -> Ending:
         """Return the ending with this error, which middleware or the engine may have raised in place of the job's."""
@@ -106,7 +112,7 @@ class Ending(NamedTuple):
             return isinstance(error, Fail | BudgetStop)
         if self.retry_at or self.is_free:
             return self.retry_at == "never"
-        if self.handled:
+        if self.handled or self.is_out_of_time:
             return True
         # A wait's timeout is recorded, so it can only recur.
         has_timed_out = any(isinstance(one, SignalTimeout) for one in outcomes.list_leaves(error))
@@ -173,7 +179,7 @@ def _classify(error: BaseException, ending: Ending, job: Job, rules: Rules) -> O
     if outcomes.is_expected(error):
         entry["expected"] = True
     if ending.is_final(job, rules.options):
-        return Failed(error=entry)
+        return Failed(error={**entry, OUT_OF_TIME: True} if ending.is_out_of_time else entry)
     if isinstance(ending.retry_at, datetime):
         return Retried(ready_at=ending.retry_at, error=entry)
     retry = _plan_retry(error, entry, ending, job, rules)
@@ -199,7 +205,9 @@ def _plan_retry(
     if not rules.skips_backoffs and outcomes.has_zero_delay(error, job, now=rules.now):
         entry = {**entry, outcomes.ZERO_DELAYS: earlier + 1}
     delay = outcomes.delay_after(error, rules.backoff, job, now=rules.now, zero_delays=earlier)
-    return Retried(ready_at=rules.now + delay, error=entry)
+    if ending.period:
+        entry, delay = {**entry, FAILING_SINCE: iso(ending.period.since)}, ending.period.fit(delay)
+    return Retried(ready_at=rules.now + delay, error=entry, adds_attempt=ending.period is not None)
 
 
 def _fail(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Failed | Frozen | Retried:
@@ -257,7 +265,7 @@ def _describe_handlers(
 def _find_new_attempt(entry: dict[str, JSON], ending: Ending, job: Job, rules: Rules) -> Retried | None:
     """Return another attempt for a job that has resumed, if only its ``max_attempts`` prevents one."""
     record, error = unfreezing.find_record(ending.records or {}), ending.error
-    if record is None:
+    if record is None or ending.is_out_of_time:
         return None
     allowed = min(job.max_attempts, rules.max_attempts)
     anew = replace(job, attempt=unfreezing.count_failures(job, record) + 1, max_attempts=allowed)

@@ -10,6 +10,8 @@ attempts 1 and 2 raise it to 5. Attempt 3 freezes the job and is given back, so 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from django_belay.contract.error_entry import ADDED_ATTEMPTS
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import DIFFERENCE, Failed, Frozen, Retried
@@ -42,6 +44,8 @@ def find_mismatch(error: BaseException) -> BaseException | None:
 def classify_mismatch(outcome: Retried | Failed, difference: str, job: Job) -> Retried | Frozen:
     """Return the outcome that replaces the ordinary one for an attempt that found a difference."""
     entry, added = {**outcome.error, DIFFERENCE: difference}, _count_added_attempts(job.errors)
+    if isinstance(outcome, Retried) and outcome.adds_attempt:  # It may be an outage, so retry_for applies.
+        return replace(outcome, error={**entry, ADDED_ATTEMPTS: added})
     if isinstance(outcome, Failed) or job.attempt >= job.max_attempts - added:
         return Frozen(error=entry)
     return Retried(ready_at=outcome.ready_at, error={**entry, ADDED_ATTEMPTS: added + 1}, adds_attempt=True)

@@ -14,6 +14,7 @@ from django_belay.contract.error_entry import error_entry, named_entry, step_fie
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.refusals import is_recurring
 from django_belay.engine.endings.exits import is_successful_exit
+from django_belay.engine.endings.mismatches import find_difference
 from django_belay.engine.endings.retry_after import as_delay, read_delays
 from django_belay.engine.options import Backoff
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -26,6 +27,7 @@ from django_belay.exceptions import (
     JobError,
     Park,
     PayloadErased,
+    ProcessDied,
     ReplayDiverged,
     RetryAfter,
     Snooze,
@@ -33,6 +35,7 @@ from django_belay.exceptions import (
     StepReused,
     StepTooLarge,
 )
+from django_belay.records.unfreezing import is_early_error
 from django_belay.registry import JobOptions
 
 # These errors are not retried, because another attempt would repeat its work and fail the same way.
@@ -146,7 +149,7 @@ def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[
 
 def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     """Return whether the class of an error, or the number of its attempt, rules out a retry."""
-    if job.attempt >= job.max_attempts:
+    if job.attempt >= job.max_attempts and not is_timed(error, options):
         return True
     errors = list_leaves(error)
     if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):
@@ -154,6 +157,14 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     if any(is_successful_exit(exc) or is_debugger_exit(exc) or is_recurring(exc) for exc in errors):
         return True
     return any(map(_is_call_failure, errors)) or _is_excluded_by_retry_on(error, errors, options)
+
+
+def is_timed(error: BaseException, options: JobOptions) -> bool:
+    """Return whether ``retry_for`` limits the retries of an error, in place of ``max_attempts``. See ``periods``."""
+    if options.retry_for is None or isinstance(error, ProcessDied):
+        return False
+    difference = find_difference(error)
+    return difference is None or is_early_error(difference)
 
 
 def _is_call_failure(error: BaseException) -> bool:
@@ -187,7 +198,7 @@ def delay_after(
     attempts also asked for none, the default backoff therefore applies, beginning with its first delay, unless
     ``backoff`` is shorter.
     """
-    requested = _find_requested_delay(error, job, now)
+    requested = find_requested_delay(error, job, now)
     if requested is None:
         return backoff_delay(backoff, job)
     if requested or not zero_delays:
@@ -198,7 +209,7 @@ def delay_after(
 
 def has_zero_delay(error: BaseException, job: Job, *, now: datetime) -> bool:
     """Return whether ``error`` requests a retry at once, as a time that has passed also does."""
-    return _find_requested_delay(error, job, now) == timedelta(0)
+    return find_requested_delay(error, job, now) == timedelta(0)
 
 
 def count_zero_delays(job: Job) -> int:
@@ -212,7 +223,8 @@ def read_zero_delays(record: object) -> int:
     return count if isinstance(count, int) else 0
 
 
-def _find_requested_delay(error: BaseException, job: Job, now: datetime) -> timedelta | None:
+def find_requested_delay(error: BaseException, job: Job, now: datetime) -> timedelta | None:
+    """Return the longest delay of the ``RetryAfter`` exceptions in an error, if any has one."""
     requests = (exc for exc in list_leaves(error) if isinstance(exc, RetryAfter))
     return max((delay for request in requests for delay in read_delays(request, job, now)), default=None)
 

@@ -153,7 +153,7 @@ class Backoffs:
     def _is_free(self, error: BaseException) -> bool:
         """Return whether an error is a ``RetryAfter`` of a job that has advanced and has the default attempts."""
         job, options, settings = self._run.job, self._run.definition.options, self._services.options
-        is_set = settings.is_max_attempts_set or options.max_attempts is not None
+        is_set = settings.is_max_attempts_set or options.max_attempts or options.retry_for
         if is_set or job.max_attempts != settings.max_attempts or not is_only_retry_after(error):
             return False
         return self._steps.has_advanced(_get_failure_time(job), since_free_retry=True) and not is_final(

@@ -6,6 +6,7 @@ The handled failure of such a call stands once a step or a child job has followe
 from __future__ import annotations
 
 from django_belay.engine.durable.calls.matching import Calls
+from django_belay.engine.endings import periods
 from django_belay.engine.run import Run
 from django_belay.records.cleanup import STARTED
 from django_belay.records.compensations import is_work
@@ -16,11 +17,13 @@ from django_belay.utils.boundary import Real
 
 def record_snooze(calls: Calls, run: Run) -> None:
     """Write the marker of a snooze, if it makes a difference to later runs. This blocks."""
-    if not (calls.effects or calls.numbering.failed_tries):
+    failure = periods.find_failure(run.job) if run.definition.options.retry_for else None
+    if not (failure or calls.effects or calls.numbering.failed_tries):
         return
     with run.engine():
         polls = _list_polls(calls, run.job.id) if calls.numbering.failed_tries else []
-        if polls or (calls.effects and calls.effects.has_calls):
+        ends_period = failure and periods.find_start(failure, list(calls.history.steps.values()))
+        if polls or ends_period or (calls.effects and calls.effects.has_calls):
             calls.steps.record(SNOOZED + Real.uuid4().hex, {"reopened": polls} if polls else None)
 
 

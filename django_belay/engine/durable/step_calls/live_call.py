@@ -17,6 +17,7 @@ from functools import cached_property, partial
 from typing import Any, NoReturn
 
 from django_belay.contract import envelope
+from django_belay.contract.error_entry import FAILING_SINCE
 from django_belay.contract.job import Job, Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
@@ -363,10 +364,15 @@ class LiveCall:
             return None
         if self._calls.handlers.is_final(error, call.name):
             return None
+        now = services.clock.now()
+        last_retry = self._steps.history.steps.get(f"{RETRY}{call.name}:{self._attempt_number - 1}")
+        period = self._policy.find_period(last_retry, now)
+        if period and not period.has_room(error, job, now):
+            return None
         if call.definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
             call.key.refuse_if_withheld(f"needed another attempt of step {call.name!r}")
-        now = services.clock.now()
         delay = delay_after(error, backoff, job, now=now, zero_delays=zero_delays)
+        delay = period.fit(delay) if period else delay
         until = now + delay
         with self._run.engine():
             cause = self._calls.backoffs.note_error(call.name, error)
@@ -377,18 +383,19 @@ class LiveCall:
             }
             if not services.skips_backoffs and has_zero_delay(error, job, now=now):
                 value[ZERO_DELAYS] = zero_delays + 1
+            if period:
+                value[FAILING_SINCE] = iso(period.since)
             header = call.header
             # The next attempt may be refused, so this one must not hold the position.
             if call.key.find_replaced():
                 header = replace(header, position="", arguments=None)
             self._steps.record(f"{RETRY}{call.name}:{self._attempt_number}", header.wrap(value))
         worker_log.warning(
-            "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
+            "Step %r of job %s raised %s on attempt %s; retrying in %.1f s.",
             call.name,
             job.id,
             type(error).__name__,
-            job.attempt,
-            job.max_attempts,
+            job.attempt if period else f"{job.attempt} of {job.max_attempts}",
             delay.total_seconds(),
             extra=job_log_fields(self._run.job),
         )

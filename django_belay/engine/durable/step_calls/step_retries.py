@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay._compat.frames import find_related
-from django_belay.contract.job import Job
+from django_belay.contract.error_entry import FAILING_SINCE
+from django_belay.contract.job import Job, Step
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.endings.outcomes import delay_after, is_final
+from django_belay.engine.endings.periods import Period
 from django_belay.exceptions import SignalTimeout
+from django_belay.records.step_history import read_value
 from django_belay.registry import JobOptions
 
 #: The exceptions that are an expected result instead of a failure. Default attempts don't apply to them.
@@ -44,7 +47,7 @@ class RetryPolicy:
             defaults = {}
         defaults = {name: value for name, value in defaults.items() if name not in given}
         self.options = replace(options, **defaults)
-        self.has_default_attempts = "max_attempts" in defaults
+        self.has_default_attempts = "max_attempts" in defaults and not options.retry_for
         self.checks_repeatability = self.has_default_attempts or bool(self.options.wait_in_place)
 
     def allows_retry(self, error: Exception, job: Job, caller: CallSequence, nested_errors: ErrorSet) -> bool:
@@ -59,7 +62,8 @@ class RetryPolicy:
         if not self.has_default_attempts:
             return True
         run = self._job_run.run
-        if run.job.max_attempts == 1 or is_final(error, job, run.definition.options):
+        runs_once = run.job.max_attempts == 1 and not run.definition.options.retry_for
+        if runs_once or is_final(error, job, run.definition.options):
             return False
         for sequence in caller.chain():
             if sequence.step and sequence.step.options and is_final(error, job, sequence.step.options):
@@ -68,11 +72,23 @@ class RetryPolicy:
             return False
         return not nested_errors.select(find_related([error]).values())
 
+    def find_period(self, last_retry: Step | None, now: datetime) -> Period | None:
+        """Return the period of ``retry_for``, given the record of the call's previous attempt."""
+        if not self.options.retry_for:
+            return None
+        value, since = read_value(last_retry) if last_retry else {}, None
+        if FAILING_SINCE in value:
+            since = datetime.fromisoformat(value[FAILING_SINCE])
+            if self._job_run.services.skips_backoffs:  # A backoff that took no time must still count.
+                since -= max(datetime.fromisoformat(value["until"]) - now, timedelta(0))
+        return Period.measure(self.options.retry_for, since, now)
+
     def get_callback_delay(self, error: Exception, attempt: int, caller: CallSequence) -> float | None:
         """Return the seconds until the next attempt of the step's ``on_commit()`` callback, if it gets one."""
         options, services = self.options, self._job_run.services
         job = replace(self._job_run.run.job, attempt=attempt, max_attempts=options.max_attempts or 1)
-        if not self.allows_retry(error, job, caller, ErrorSet()):
+        # It can't wait for as long as retry_for would, so it has the default attempts instead.
+        if attempt >= job.max_attempts or not self.allows_retry(error, job, caller, ErrorSet()):
             return None
         backoff = options.backoff or services.options.backoff
         delay = delay_after(error, backoff, job, now=services.clock.now(), zero_delays=0)

@@ -139,6 +139,7 @@ PROBES = {
     "serial": Probe("serial", name_key, lambda cell: cell.enqueue_again().refresh().state == "held"),
     "serial hold": Probe("serial", lambda cell: Serial(name_key(cell), hold=True), freezes),
     "backoff": Probe("backoff", lambda cell: [90], lambda cell: fail(cell) and is_delayed(cell)),
+    "retry_for": Probe("retry_for", lambda cell: "1h", lambda cell: "failing_since" in fail(cell).errors[-1]),
     "retry_on": Probe("retry_on", lambda cell: KeyError, lambda cell: fail(cell).state == "failed"),
     "give_up_on": Probe("give_up_on", lambda cell: ValueError, lambda cell: fail(cell).state == "failed"),
     "expires": Probe("expires", lambda cell: 600, expires),

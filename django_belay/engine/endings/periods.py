@@ -1,0 +1,71 @@
+"""The period for which ``retry_for`` retries a job or a step.
+
+Each failure that is retried stores the period's start as ``FAILING_SINCE``, in the job's error entry or the step's
+``$retry:`` record, and the next failure reads it there. The failure that ends a job stores none, so a retry by an
+operator or an unfreeze starts a new period.
+
+A job's retry also raises its ``max_attempts``, which leaves that number to crashes and mismatches. With
+``max_attempts=3``, a job that has raised ten exceptions is at attempt 11 of 13.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from django_belay.contract.error_entry import ADDED_ATTEMPTS, FAILING_SINCE, list_entries
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.names import is_reserved
+from django_belay.contract.outcome import ACCIDENT
+from django_belay.engine.endings.accidents import LEASE_EXPIRED
+from django_belay.engine.endings.outcomes import find_requested_delay
+from django_belay.exceptions import ProcessDied
+from django_belay.records.reserved import AWAIT, SLEEP, SNOOZED, SPAWN
+
+#: Without this, a backoff of zero would call a failing service and store an error as fast as it can for hours.
+MIN_DELAY = timedelta(seconds=1)
+_PROCESS_DIED = f"{ProcessDied.__module__}.{ProcessDied.__name__}"
+
+
+class Period(NamedTuple):
+    """A period at the time of a failure."""
+
+    since: datetime
+    left: timedelta
+
+    @classmethod
+    def measure(cls, retry_for: float, since: datetime | None, now: datetime) -> Period:
+        since = since or now
+        return cls(since, timedelta(seconds=retry_for) - (now - since))
+
+    def has_room(self, error: BaseException, job: Job, now: datetime) -> bool:
+        """Return whether there is time for another attempt. The delay of a ``RetryAfter`` is never shortened."""
+        return self.left > timedelta(0) and (find_requested_delay(error, job, now) or self.left) <= self.left
+
+    def fit(self, delay: timedelta) -> timedelta:
+        """Shorten a backoff, so that the last attempt is made when the period ends."""
+        return max(min(delay, self.left), MIN_DELAY)
+
+
+def find_failure(job: Job) -> Mapping[str, JSON] | None:
+    """Return the error entry of a job's last exception, if ``retry_for`` has retried it."""
+    for entry in reversed(list_entries(job.errors)):
+        if FAILING_SINCE in entry:
+            return entry
+        is_crash = entry.get("error") == LEASE_EXPIRED or entry.get("type") == _PROCESS_DIED
+        if ACCIDENT in entry or not (is_crash or ADDED_ATTEMPTS in entry):
+            break
+    return None
+
+
+def find_start(failure: Mapping[str, JSON], records: Iterable[Step]) -> datetime | None:
+    """Return the start of a failure's period, unless the job has since finished a step or begun to wait."""
+    failed_at = datetime.fromisoformat(failure["at"])
+    for record in records:
+        is_progress = not is_reserved(record.name) or record.name.startswith((SLEEP, AWAIT, SPAWN, SNOOZED))
+        if is_progress and (
+            record.inserted_at is None or record.inserted_at > failed_at
+        ):  # None if it is new.
+            return None
+    return datetime.fromisoformat(failure[FAILING_SINCE])
