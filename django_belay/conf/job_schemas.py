@@ -9,7 +9,7 @@ A ``schema_context()`` that another task has open in the job's thread makes no d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,6 @@ from django.db import connections
 from django_belay._compat.cpython import find_running_loop
 from django_belay.conf.tenants import (
     get_alias,
-    get_current_schema,
     get_public_schema,
     get_tenant_schema,
     use_schema,
@@ -57,14 +56,6 @@ def enter_schema(schema: str | None) -> Iterator[None]:
     with ExitStack() as stack:
         if schema not in (None, get_callers_schema()):
             stack.enter_context(_enter(None if schema == get_public_schema() else schema))
-        yield
-
-
-@contextmanager
-def show_schema_to_loop() -> Iterator[None]:
-    """Give the calling job's schema to an event loop's own connection, for code that only reads the name from it."""
-    schema = get_callers_schema() if find_running_loop() and not get_current_schema() else None
-    with use_schema(schema) if schema else nullcontext():
         yield
 
 

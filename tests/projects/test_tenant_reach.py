@@ -510,10 +510,14 @@ def test_celerys_remote_control_stays_in_the_tenant(project):
                 function()
                 transaction.set_rollback(True)
 
-        async def send_and_poll():
-            return add.delay(1, 2).state
+        at("north", in_async_view, lambda: add.delay(1, 2))
+        assert not bulk.count(bulk.where(kind=add.name))
+        public = add.delay(1, 2)
 
-        assert sync(send_and_poll) == "PENDING"
+        async def poll():
+            return public.state
+
+        assert sync(poll) == "PENDING" and bulk.count(bulk.where(kind=add.name)) == 1
         results = {}
         for way in in_async_view, in_failed_transaction:
             for name, call in {"revoke": app.control.revoke, "purge": lambda _: app.control.purge()}.items():

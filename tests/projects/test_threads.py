@@ -73,6 +73,7 @@ WAYS = """
     # These threads end, so their connections must be closed.
     OWN = {
         "Thread": lambda work: join(threading.Thread(target=work)),
+        "Thread.name": lambda work: join(threading.Thread(target=work, name="belay-report")),
         "Thread.run": subclass,
         "Thread.context": lambda work: join(threading.Thread(target=copy_context().run, args=[work])),
         "Thread.Thread": lambda work: OWN["Thread"](lambda: OWN["Thread"](work)),

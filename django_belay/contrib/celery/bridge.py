@@ -31,7 +31,7 @@ from django_belay.contrib.celery.beat_host import BeatHost
 from django_belay.contrib.celery.canvas import CHORD_UNLOCK, iter_following_ids, iter_header_ids
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import REVOKED, ControlMixin, report_cancellation
-from django_belay.contrib.celery.current import derive_task_id
+from django_belay.contrib.celery.current import derive_task_id, show_schema_to_loop
 from django_belay.contrib.celery.message import Message, read_arguments
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import (
@@ -85,8 +85,6 @@ class Bridge(Extension):
         broker.install(self.app)
         _compat.extend_component(self.app, "control", ControlMixin)
         if tenants.is_installed():
-            from django_belay.conf.job_schemas import show_schema_to_loop
-
             # A task can be sent from an event loop. tenant-schemas-celery reads the schema in its override of this.
             self.app.send_task = show_schema_to_loop()(
                 lambda *args, **options: type(self.app).send_task(self.app, *args, **options)

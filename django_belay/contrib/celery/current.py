@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -11,7 +12,7 @@ from uuid import UUID
 from django_belay import conf
 from django_belay._api import reach
 from django_belay._compat.cpython import find_running_loop
-from django_belay.conf.tenants import use_schema
+from django_belay.conf.tenants import get_current_schema, use_schema
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
@@ -100,6 +101,14 @@ def call_in_reach[T](function: Callable[[], T]) -> T:
     """Like ``call_with_usable_connection()``, for a function that must find only the jobs of the caller's tenant."""
     tenant = reach.get_tenant()
     return call_with_usable_connection(use_schema(tenant)(function) if tenant else function)
+
+
+@contextmanager
+def show_schema_to_loop() -> Iterator[None]:
+    """Give the calling job's schema to an event loop's own connection, and refuse if the schema can't be known."""
+    schema = reach.get_tenant() if find_running_loop() and not get_current_schema() else None
+    with use_schema(schema) if schema else nullcontext():
+        yield
 
 
 def is_from_another_tenant(payload: JSON, job: Job) -> bool:

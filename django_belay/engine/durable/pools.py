@@ -81,7 +81,7 @@ def _patch() -> None:
     @wraps(thread_init)
     def init(self: Thread, *args: Any, **kwargs: Any) -> None:
         thread_init(self, *args, **kwargs)
-        if kwargs.get("daemon") is None and find_caller():
+        if kwargs.get("daemon") is None:
             cpython.mark_daemon_inherited(self)
 
     @wraps(thread_start)
@@ -91,7 +91,7 @@ def _patch() -> None:
         if starter and self not in starters:
             is_daemon = starter.is_daemon or cpython.is_declared_daemon(self)
             starters[self] = starter._replace(is_daemon=is_daemon)
-        if self.ident is None and not self.name.startswith("belay-"):  # The engine's threads serve all jobs.
+        if self.ident is None:
             run = self.run
             if _hooks.bind_schema and not (is_pool_thread(self) or cpython.is_declared_daemon(self)):
                 run = _hooks.bind_schema(run)  # The others may go on to serve other tenants.
