@@ -7,10 +7,10 @@ display. Never store one, or use it as the initial value of a form.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from django_belay._compat.sensitive_variables import is_marked, is_sensitive
+from django_belay._compat.sensitive_variables import has_marks, is_marked, is_sensitive
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.names import parse_job_scope, parse_workflow_scope
@@ -30,8 +30,7 @@ _EXCEPTION: Final = re.compile(r"\b(raised|child job failed with) (?!an? |it\b)[
 
 def is_sensitive_argument(definition: JobDefinition, name: str) -> bool:
     """Return whether a job's function marks an argument, or the ``**kwargs`` or chunk that it is passed in."""
-    task = getattr(definition.function, "task", None)
-    function = definition.function if task is None else task.func
+    function = _get_function(definition)
     if is_marked(function, name):
         return True
     if definition.options.chunk:
@@ -39,6 +38,11 @@ def is_sensitive_argument(definition: JobDefinition, name: str) -> bool:
     parameters = definition.codec.call_signature.parameters
     rest = (one.name for one in parameters.values() if one.kind is one.VAR_KEYWORD)
     return name not in parameters and any(is_marked(function, one) for one in rest)
+
+
+def _get_function(definition: JobDefinition) -> Callable[..., Any]:
+    task = getattr(definition.function, "task", None)
+    return definition.function if task is None else task.func
 
 
 def is_sensitive_in_step(kind: str, function: Callable[..., Any], name: str) -> bool:
@@ -51,9 +55,24 @@ def is_sensitive_in_step(kind: str, function: Callable[..., Any], name: str) -> 
 
 def has_sensitive_argument(kind: str) -> bool:
     definition = registry.find(kind)
-    if definition is None:
+    if definition is None or not has_marks(_get_function(definition)):
         return False
-    return any(is_sensitive_argument(definition, name) for name in definition.codec.call_signature.parameters)
+    parameters = definition.codec.call_signature.parameters.values()
+    # Any name that is marked can be passed in **kwargs.
+    return any(
+        one.kind is one.VAR_KEYWORD or is_sensitive_argument(definition, one.name) for one in parameters
+    )
+
+
+def list_shown_paths(definition: JobDefinition) -> Iterator[tuple[str, ...]]:
+    """Yield where an input has the named parameters that ``mask_input()`` leaves as they are."""
+    is_task = hasattr(definition.function, "task")
+    for index, one in enumerate(definition.codec.call_signature.parameters.values()):
+        if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) or is_sensitive_argument(definition, one.name):
+            continue
+        yield ("kwargs", one.name) if is_task else (one.name,)
+        if is_task and one.kind is not one.KEYWORD_ONLY:
+            yield "args", str(index)
 
 
 def mask_input(kind: str, input: JSON) -> JSON:
@@ -96,6 +115,12 @@ def mask_keys(job: Any, *, with_payloads: bool) -> dict[str, str | None]:
         return keys
     masked = {name: value and MASK for name, value in keys.items()}
     return masked | {"await_scope": job.await_scope} if is_public_scope(job.await_scope or "") else masked
+
+
+def is_payload_lookup(lookup: str, value: str, *, columns: tuple[str, ...]) -> bool:
+    """Return whether a field lookup tests a key or one of the columns. The overview's link to frozen jobs doesn't."""
+    is_public = lookup == "await_scope" and is_public_scope(value)
+    return lookup.partition("__")[0] in (*columns, *KEYS) and not is_public
 
 
 def is_public_scope(scope: str) -> bool:

@@ -24,6 +24,11 @@ def is_marked(function: Callable[..., Any], name: str) -> bool:
     return _is_named(name, _iter_marks(function, ()))
 
 
+def has_marks(function: Callable[..., Any]) -> bool:
+    """Return whether a function itself marks any variable."""
+    return any(_iter_marks(function, ()))
+
+
 def _is_named(name: str, marks: Iterable[Any]) -> bool:
     return any(mark == _ALL or name in mark for mark in marks)
 

@@ -94,11 +94,9 @@ class JobAdmin(BelayModelAdmin):
         """
         if "\0" in value or _UNSAFE_LOOKUPS.search(lookup):
             return False
-        column = lookup.partition("__")[0]
-        is_payload = column in ("input", "meta", "result", "errors", *privacy.KEYS)
-        if lookup == "errors" or (lookup == "await_scope" and privacy.is_public_scope(value)):
-            is_payload = False  # The list's own filter, and the overview's link to a group of frozen jobs.
-        if is_payload and not has_perm(request, "view_job_payload"):
+        is_payload = privacy.is_payload_lookup(lookup, value, columns=("input", "meta", "result", "errors"))
+        # The list's own filter is also named errors.
+        if is_payload and lookup != "errors" and not has_perm(request, "view_job_payload"):
             return False
         return super().lookup_allowed(lookup, value, request)
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, Final
 
-from django.db.models import BooleanField, Func
+from django.db.models import BooleanField, Func, TextField
 
 from django_belay.contract.json_value import json_text
 
@@ -23,26 +23,33 @@ _MAX_EXACT: Final = 2**53
 
 
 class ContainsText(Func):
-    """Whether an expression contains some text, in any case.
+    """Whether an expression contains some text, by default in any case.
 
     ``before`` and ``after`` are character classes, such as ``[^0-9]``, for the characters next to the text.
     """
 
     output_field = BooleanField()
 
-    def __init__(self, expression: Any, text: str, *, before: str = "", after: str = "") -> None:
+    def __init__(
+        self, expression: Any, text: str, *, before: str = "", after: str = "", keeps_case: bool = False
+    ) -> None:
         super().__init__(expression)
-        self.text, self.before, self.after = text, before, after
+        self.text, self.before, self.after, self.keeps_case = text, before, after, keeps_case
 
     def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
         sql, params = compiler.compile(self.source_expressions[0])
-        pattern = "".join(_match_any_case(char) or re.escape(char) for char in self.text)
+        pattern = self._build_pattern(re.escape)
         return f"({self._pad(sql)} ~ %s)", (*params, f"{self.before}{pattern}{self.after}")
 
     def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
         sql, params = compiler.compile(self.source_expressions[0])
-        pattern = "".join(_match_any_case(char) or re.sub(r"[*?\[]", r"[\g<0>]", char) for char in self.text)
+        pattern = self._build_pattern(lambda char: f"[{char}]" if char in "*?[" else char)
         return f"({self._pad(sql)} GLOB %s)", (*params, f"*{self.before}{pattern}{self.after}*")
+
+    def _build_pattern(self, escape: Callable[[str], str]) -> str:
+        return "".join(
+            ("" if self.keeps_case else _match_any_case(char)) or escape(char) for char in self.text
+        )
 
     def _pad(self, sql: str) -> str:
         return f"(' ' || {sql} || ' ')" if self.before or self.after else sql
@@ -86,19 +93,47 @@ class HasValue(Func):
         texts = [json_text([one, one]) for value in self.values for one in _list_equal(value)]
         marks = ", ".join(["%s"] * len(texts))
         condition = f"json_type({sql}, %s) IS NOT NULL AND json_extract({sql}, %s, %s) IN ({marks})"
-        paths = {self._format_path(with_indexes=with_indexes) for with_indexes in (False, True)}
+        paths = {_format_path(self.path, with_indexes=with_indexes) for with_indexes in (False, True)}
         return (
             f"({' OR '.join([condition] * len(paths))})",
             tuple(param for path in paths for param in (*params, path, *params, path, path, *texts)),
         )
 
-    def _format_path(self, *, with_indexes: bool) -> str:
-        first, *rest = self.path
-        parts = (
-            f"[{key}]" if with_indexes and re.fullmatch("[0-9]{1,9}", key) else f".{json_text(key)}"
-            for key in rest
-        )
-        return f"$.{json_text(first)}{''.join(parts)}"
+
+class TextAt(Func):
+    """The text of a JSON column's values at some paths, each after its key. A path without a value adds nothing."""
+
+    output_field = TextField()
+
+    def __init__(self, column: str, paths: Sequence[Sequence[str]]) -> None:
+        super().__init__(column)
+        self.paths = paths
+
+    def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
+        sql, _params = compiler.compile(self.source_expressions[0])
+        return self._join(f"%s::text || ({sql} #> %s::text[])::text", lambda path: [list(path)])
+
+    def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
+        # As in HasValue, two paths give the stored text, here as [value,value].
+        sql, _params = compiler.compile(self.source_expressions[0])
+        value = f"substr(json_extract({sql}, %s, %s), 2, (length(json_extract({sql}, %s, %s)) - 3) / 2)"
+        part = f"%s || CASE WHEN json_type({sql}, %s) IS NOT NULL THEN {value} END"
+        return self._join(part, lambda path: [_format_path(path, with_indexes=True)] * 5)
+
+    def _join(self, part: str, to_params: Callable[[Sequence[str]], list[Any]]) -> Any:
+        sql = " || ".join([f"COALESCE({part} || ', ', '')"] * len(self.paths)) or "''"
+        keys = ("" if path[-1].isdigit() else f"{json_text(path[-1])}: " for path in self.paths)
+        params = (one for key, path in zip(keys, self.paths, strict=True) for one in (key, *to_params(path)))
+        return f"({sql})", tuple(params)
+
+
+def _format_path(path: Sequence[str], *, with_indexes: bool) -> str:
+    first, *rest = path
+    parts = (
+        f"[{key}]" if with_indexes and re.fullmatch("[0-9]{1,9}", key) else f".{json_text(key)}"
+        for key in rest
+    )
+    return f"$.{json_text(first)}{''.join(parts)}"
 
 
 def _list_equal(value: Any) -> Iterator[Any]:

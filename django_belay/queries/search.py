@@ -1,70 +1,102 @@
 """Searching jobs by their arguments and other text, for the admin, ``belay_jobs`` and the MCP server.
 
-A search consists of terms that must all match. A term is ``name=value`` for a value in the input or metadata, or
-text in a job's names, input or last error. No index can serve either.
+A search consists of terms that must all match. A term is ``name=value`` for a value in the input, metadata or last
+error, or text in a job's names, input or last error. No index can serve either. Neither matches a sensitive argument.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import reduce
 from operator import or_
 from typing import Any, Final
 
 from django.db.models import F, Q, QuerySet, TextField, Value
-from django.db.models.functions import Cast, Concat
+from django.db.models.functions import Concat
+from django.db.models.lookups import Exact
 
 from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, json_text
 from django_belay.parsing.search import Term, is_value_term, parse_terms, read_terms
+from django_belay.queries.hidden_arguments import HiddenArguments
 from django_belay.queries.last_error import LastError
-from django_belay.queries.matching import ContainsText, HasValue
+from django_belay.queries.matching import ContainsText, HasValue, TextAt
 from django_belay.queries.retrying import HasStepRetry, StepErrors
+from django_belay.records.reserved import SUCCESSION_KEY
+from django_belay.utils.masking import MASK
 
 __all__ = ["ERROR_KEYS", "filter_terms", "is_value_term", "match_values", "parse_terms"]
 
 #: The keys of the last error that are searched.
 ERROR_KEYS: Final = ("type", "error", "reason")
 
-_PAYLOADS: Final = ("input", "meta")
 _NAMES: Final = ("kind", "queue", "wf_name", "cron_name")
+#: What surrounds ``name=value`` in a message. A dot or a colon ends it only before a space, unlike in ``n=1.5``.
+_BEFORE_PAIR: Final = "[[ \t\n({<,;:?&'\"]"
+_AFTER_PAIR: Final = ("[] \t\n)}>,;&'\"]", "[.:!?][ \t\n]")
 
 
 def filter_terms[JobsT: QuerySet[Any]](
-    jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = True
+    jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = True, hidden: HiddenArguments | None = None
 ) -> JobsT:
     """Return the jobs that match all terms. Inputs, metadata and errors match only if ``with_payloads``."""
     for term in read_terms(terms):
-        conditions = list(match_values(term)) if term.name and with_payloads else []
-        if term.texts:
-            conditions.append(_match_text(term, with_payloads))
+        conditions = [_contains(F(name), term) for name in _NAMES if term.texts]
+        if with_payloads:
+            hidden = hidden or HiddenArguments(jobs)
+            conditions += _match_payloads(term, hidden)
         jobs = jobs.filter(reduce(or_, conditions, Q(pk__in=())))
     return jobs
 
 
-def match_values(term: Term) -> Iterator[Q]:
+def match_values(term: Term, hidden: HiddenArguments | None = None) -> Iterator[Q]:
     """Yield a condition for each place that a name can refer to. ``order.id`` is a literal or a nested key."""
     keys = term.name.split(".")
-    for column in _PAYLOADS:
-        yield Q(HasValue(column, [term.name], term.values))
-        if 1 < len(keys) <= MAX_INPUT_DEPTH and all(keys):
-            yield Q(HasValue(column, keys, term.values))
+    for path in [[term.name], keys] if 1 < len(keys) <= MAX_INPUT_DEPTH and all(keys) else [[term.name]]:
+        in_input, in_meta = (Q(HasValue(column, path, term.values)) for column in ("input", "meta"))
+        if hidden is not None:
+            in_input &= ~hidden.match_jobs(path)
+            if MASK in term.values:  # The arguments were pasted from the job list.
+                in_input |= hidden.match_jobs(path) & ~Q(Exact(TextAt("input", [path]), ""))
+            if path[0] == SUCCESSION_KEY:  # It has the unique key that the job waits for.
+                in_meta &= ~hidden.match_jobs()
+        yield from (in_input, in_meta)
 
 
-def _match_text(term: Term, with_payloads: bool) -> Q:
-    condition = reduce(or_, (_contains(F(name), term) for name in _NAMES))
-    if with_payloads:
+def _match_payloads(term: Term, hidden: HiddenArguments) -> Iterator[Q]:
+    if term.name:
+        yield from match_values(term, hidden)
+        yield _match_errors(lambda text: _has_pair(text, term))
+    if term.texts:
         # Ciphertext would match short terms by chance.
-        condition |= _contains(Cast("input", TextField()), term) & ~Q(input__has_key=ENCRYPTED_MARKER)
-        condition |= ~Q(errors=[]) & _match_error(F("errors"), term)
-        condition |= Q(HasStepRetry("pk")) & _match_error(StepErrors("pk"), term)
-    return condition
+        yield _contains(hidden.get_input_text(), term) & ~Q(input__has_key=ENCRYPTED_MARKER)
+        yield _match_errors(lambda text: _contains(text, term))
 
 
-def _match_error(errors: Any, term: Term) -> Q:
+def _match_errors(match: Callable[[Any], Q]) -> Q:
+    in_job = ~Q(errors=[]) & match(_get_error_text(F("errors")))
+    return in_job | Q(HasStepRetry("pk")) & match(_get_error_text(StepErrors("pk")))
+
+
+def _get_error_text(errors: Any) -> Concat:
     parts = [part for key in ERROR_KEYS for part in (LastError(errors, part=key), Value(": "))]
-    return _contains(Concat(*parts[:-1], output_field=TextField()), term)
+    return Concat(*parts[:-1], output_field=TextField())
+
+
+def _has_pair(text: Any, term: Term) -> Q:
+    """Match a whole ``name=value`` in a message, with or without quotes around the value."""
+    values = (value for value in term.values if isinstance(value, str) and value)
+    pairs = dict.fromkeys(
+        f"{term.name}={quote}{value}{quote}" for value in values for quote in ("", "'", '"')
+    )
+    conditions = (
+        Q(ContainsText(text, pair, before=_BEFORE_PAIR, after=after, keeps_case=True))
+        for pair in pairs
+        for after in _AFTER_PAIR
+    )
+    # Each condition reads the error again, so one first rules out most jobs.
+    return Q(ContainsText(text, f"{term.name}=", keeps_case=True)) & reduce(or_, conditions, Q(pk__in=()))
 
 
 def _iter_spellings(text: str) -> Iterator[str]:

@@ -94,7 +94,7 @@ def sample_jobs() -> dict[str, int]:
         ("state=held&queue=mail", "member"),
         ("state=held&queue=ai", ""),
         ("state=scheduled", "later"),
-        ("state=due&q=b.", "nightly"),
+        ("state=due&q=b.", "keyed nightly"),
         ("state=unfinished&kind=a.second", "running"),
         ("state=of+another+SDK", ""),
         ("queue=ai", "running"),
@@ -108,10 +108,10 @@ def sample_jobs() -> dict[str, int]:
         ("max_attempts=20&queue=ai", "running"),
         ("q=receipt:42", "keyed"),
         ("q=wf-1", "member"),
-        ("q=b.", "later nightly member waiting"),
-        ("q=b.s", "later member"),
+        ("q=b.", "keyed later nightly member waiting"),
+        ("q=b.s", "keyed later member"),
         ("q=b_", "old"),
-        ("q=b.s&state=ready", "later"),
+        ("q=b.s&state=ready", "keyed later"),
         ("q=order.id%3D42", "old retried"),
         ('q=order.id%3D"42"', ""),
         ("q=tenant%3D7", "running"),
@@ -182,6 +182,18 @@ def test_unique_key_offers_a_search_of_arguments(get_list: GetList, viewer: Clie
     assert ids(get_list(query)) == [keyed]
     assert ids(get_list(link(get_list(query), offer))) == [mentioned]
     assert link(get_list(query, browser=viewer), offer) is None
+
+
+def test_search_offers_the_kinds_that_it_names(get_list: GetList, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, _ = insert(*({"kind": "shop.refund", "input": {"n": n}} for n in (1, 2)))
+    mention, _ = insert({"input": {"action": "refund", "n": 1}}, {})
+    monkeypatch.setattr(job_query, "SCAN_LIMIT", 2)
+    page = get_list("?q=refund+n%3D1")
+    assert ids(page) == [mention]
+    [offer] = re.findall(r'<a href="([^"]+)"><bdi>shop.refund</bdi>', page)
+    page = get_list(offer.replace("&amp;", "&"))
+    assert ids(page) == [old]
+    assert "Filter by kind" not in page + get_list("?q=action")
 
 
 def test_filter_offers_queues_that_are_not_in_the_settings(get_list: GetList) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from types import SimpleNamespace
+from urllib.parse import urlencode
 
 import pytest
 from django.contrib import admin
@@ -20,8 +21,9 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.registry import Chunk, JobDefinition, registry
 from django_belay.testing import drain
+from tests.admin.changelist_helpers import insert
 from tests.admin.detail_helpers import read
-from tests.admin.helpers import act, run_action, user_with
+from tests.admin.helpers import act, page_text, run_action, user_with
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.commands.jobs_helpers import command
 
@@ -240,14 +242,117 @@ def test_arguments_are_masked_before_any_call(function, names, masked):
     ],
 )
 def test_task_arguments_are_masked(input, expected):
+    register_task("hidden.task", sensitive_variables("card")(pay))
+    assert mask_input("hidden.task", input) == expected
+
+
+SECRET = "4242 secret"
+
+
+def register_task(kind, function):
     def run_task(args=(), kwargs=None):
         pass
 
-    run_task.task = SimpleNamespace(func=sensitive_variables("card")(pay), takes_context=False)
-    registry.register(
-        JobDefinition(kind="hidden.task", function=run_task, codec=TaskCodec.for_function(run_task))
-    )
-    assert mask_input("hidden.task", input) == expected
+    run_task.task = SimpleNamespace(func=function, takes_context=False)
+    registry.register(JobDefinition(kind=kind, function=run_task, codec=TaskCodec.for_function(run_task)))
+
+
+@pytest.fixture
+def secrets(monkeypatch):
+    """The nickname of each job, by ID. All have ``SECRET``, and all but one hide it."""
+    hide_card = sensitive_variables("card")(pay)
+    job(kind="hidden.card", aliases=["hidden.old"])(hide_card)
+    job(kind="hidden.all")(sensitive_variables()(pay))
+    job(kind="hidden.rest")(sensitive_variables("details")(pay))
+    job(kind="hidden.extra")(sensitive_variables("note")(pay))
+    job(kind="hidden.chunk", chunk=Chunk())(sensitive_variables("payments")(pay_all))
+    job(kind="hidden.none")(pay)
+    register_task("hidden.task", hide_card)
+    monkeypatch.setattr(registry, "adopt_task", lambda kind: register_task(kind, hide_card))
+    card, note = {"card": SECRET, "amount": 57}, {"card": "public", "amount": 57, "note": SECRET}
+    keys = {"partition_key": SECRET, "meta": {"$next": {"key": SECRET}, "tenant": 7}}
+    rows = {
+        "card": {
+            "kind": "hidden.card",
+            "input": card,
+            "unique_key": "key-4242",
+            "unique_mode": "always",
+            **keys,
+        },
+        "nested": {"kind": "hidden.card", "input": {"card": {"number": SECRET}, "amount": [True, 2**64 - 1]}},
+        "alias": {"kind": "hidden.old", "input": card},
+        "cleanup": {"kind": "$cleanup:hidden.card", "input": card},
+        "all": {"kind": "hidden.all", "input": card},
+        "rest": {"kind": "hidden.rest", "input": note},
+        "extra": {"kind": "hidden.extra", "input": note},
+        "chunk": {"kind": "hidden.chunk", "input": card},
+        "args": {"kind": "hidden.task", "input": {"args": [SECRET, 57], "kwargs": {}}},
+        "kwargs": {"kind": "hidden.task", "input": {"args": [], "kwargs": card, "card": SECRET}},
+        "message": {"kind": "hidden.task", "input": {"args": SECRET, "kwargs": SECRET, "message": card}},
+        "adopted": {"kind": "other.backend", "input": {"args": [SECRET], "kwargs": {}}},
+        "shown": {"kind": "hidden.none", "input": card, **keys},
+    }
+    names = dict(zip(insert(*rows.values()), rows, strict=True))
+    wait_for_index()
+    return names
+
+
+#: Each search, and the jobs that it finds.
+SEARCHES = {
+    "secret": "shown",
+    "4242": "shown",
+    "key-4242": "",
+    f'card="{SECRET}"': "shown",
+    f'$next.key="{SECRET}"': "shown",
+    **{
+        f'{name}="{SECRET}"': ""
+        for name in ("note", "card.number", "args", "args.0", "args.-2", "kwargs.card")
+    },
+    f'args=["{SECRET}", 57]': "",
+    f'message.card="{SECRET}"': "",
+    "57": "card alias cleanup rest extra args kwargs shown",
+    '"amount": 57': "card alias cleanup rest extra kwargs shown",
+    "amount=57": "card alias cleanup rest extra shown",
+    'card="***", amount=57': "card alias cleanup",
+    'other="***"': "",
+    "args.1=57": "args",
+    "kwargs.amount=57": "kwargs",
+    f"true {2**64 - 1} amount.0=true": "nested",
+    "null": "",
+    "PUBLIC": "rest extra",
+    "tenant=7": "card shown",
+}
+
+
+def list_in_admin(user, query):
+    return [
+        one.pk for one in user.get(reverse("admin:belay_job_changelist"), query).context["cl"].result_list
+    ]
+
+
+@pytest.mark.parametrize("interface", ["command", pytest.param("admin", marks=pytest.mark.release)])
+def test_search_matches_only_what_is_shown(secrets, admin_client, interface):
+    def search(text):
+        if interface == "admin":
+            return list_in_admin(admin_client, {"q": text})
+        listed = json.loads(command("belay_jobs", "list", "--search", text, "--format", "json"))
+        return [one["id"] for one in listed["jobs"]]
+
+    found = {text: {secrets[pk] for pk in search(text)} for text in SEARCHES}
+    assert found == {text: set(names.split()) for text, names in SEARCHES.items()}
+
+
+@pytest.mark.release
+def test_lookup_in_the_url_matches_no_job_that_hides_an_argument(secrets, admin_client):
+    for query in (
+        {"input__icontains": "secret"},
+        {"input__card__startswith": "4242"},
+        {"meta__icontains": "secret"},
+        {"partition_key__startswith": "4242"},
+    ):
+        assert [secrets[pk] for pk in list_in_admin(admin_client, query)] == ["shown"], query
+        assert "Cancel 1 job " in page_text(act(admin_client, "cancel", query=urlencode(query)))
+    assert list_in_admin(admin_client, {"unique_key__startswith": "key-4"}) == []
 
 
 @pytest.mark.parametrize(

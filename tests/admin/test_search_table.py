@@ -54,12 +54,17 @@ INPUTS: dict[str, dict[str, Any]] = {
     "'true'": {"flag": "true", "sep": ","},
     "one": {"flag": 1, "glob": "[a-c]*?.(x|y)^$%_"},
     "ada": {"customer": "Ada"},
+    "action": {"action": "refund", "status": 503},
+    "dispatch": {"job": "shop.refund"},
 }
 ERRORS = {
     "timeout": TIMEOUT,
     "missing": f"No such file: {PATH!r}".replace("table", "other"),
     "adam": "Ungültig for customer=Adam",
     "long": LONG,
+    "503": "GET /a?page=2&size=9 failed: status=503",
+    "5030": "status=5030, http_status=503 (ratio=1.5, at=12:30, to=a@b.co.uk, user=Mörike)",
+    "sentence": 'Gave up with status=503. Try [zone="eu west"] or\ncode=7: later',
 }
 
 #: Each search, and the jobs that it finds.
@@ -138,6 +143,23 @@ TABLE = {
     "for customer=Adam": "adam",
     "for customer=Ada": "",
     "shop.send customer=Ada": "ada",
+    "refund": "refund action dispatch",
+    "shop.refund": "refund dispatch",
+    "refund status=503": "action",
+    "status=503": "503 sentence action",
+    "status = 503": "503 sentence action",
+    "status=50": "",
+    "STATUS=503": "",
+    "http_status=503 ratio=1.5": "5030",
+    "ratio=1": "",
+    "at=12": "",
+    "to=a@b.co": "",
+    "user=M": "",
+    "user=Mörike": "5030",
+    "page=2 size=9": "503",
+    "code=7 zone='eu west'": "sentence",
+    "host=example.net, port=443": "timeout",
+    "customer=Adam": "adam",
 }
 
 
@@ -146,6 +168,7 @@ def names() -> dict[int, str]:
     """The nickname of each job, by ID."""
     rows = {name: {"input": input} for name, input in INPUTS.items()}
     rows["meta"] = {"meta": {"tenant": 7, "app/name": "web"}}
+    rows["refund"] = {"kind": "shop.refund"}
     rows |= {name: {"queue": "failing"} for name in ERRORS}
     job_ids = insert(*rows.values())
     for error in ERRORS.values():

@@ -1,11 +1,12 @@
 """Search for the job changelist, which adds lookups that use an index to ``queries.search``.
 
-The text is first tried as an identifier. If no job has it, it is split into terms, and a term that is the start
-or a dotted part of a kind selects that kind. If ``name`` is in ``TAGS``, ``name=value`` finds the jobs with that tag.
+The text is first tried as an identifier. If no job has it, it is split into terms. If ``name`` is in ``TAGS``,
+``name=value`` finds the jobs with that tag.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import reduce
 from operator import and_, or_
@@ -19,6 +20,7 @@ from django_belay.admin.urls import parse_digits
 from django_belay.models import Job
 from django_belay.parsing import ParseError, clean
 from django_belay.parsing.search import Term, read_terms
+from django_belay.queries.hidden_arguments import HiddenArguments
 from django_belay.queries.search import filter_terms, is_value_term, match_values, parse_terms
 from django_belay.queries.tags import match_tags
 from django_belay.records.reserved import TAGS_KEY
@@ -34,22 +36,36 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
         terms = parse_terms(text)
     except ParseError:
         return jobs.filter_selective(Q(pk__in=()))
-    by_identifier = _match_identifier(text, with_payloads)
+    hidden = find_hidden(jobs) if with_payloads else None
+    by_identifier = _match_identifier(text, hidden)
     if JobListQuerySet.all_jobs().filter_selective(by_identifier).exists():
         jobs = jobs.filter_selective(by_identifier)
         jobs.plan = replace(jobs.plan, is_by_identifier=True)
         return jobs
-    words = [term for term in terms if not is_value_term(term)]
-    if words != terms and not with_payloads:
+    if any(map(is_value_term, terms)) and not with_payloads:
         return jobs.filter_selective(Q(pk__in=()))
     if conf.get().tags:
         jobs, terms = _filter_tags(jobs, terms)
-    for word in words:
-        # A number is more likely to be an argument, and one word of several to be part of an error message.
-        if ("." in word or len(words) == 1) and not word.isdigit() and (kinds := _match_kinds(jobs, word)):
-            jobs = _filter_kinds(jobs, kinds)
-            terms.remove(word)
-    return filter_terms(jobs, terms, with_payloads=with_payloads)
+    return filter_terms(jobs, terms, with_payloads=with_payloads, hidden=hidden)
+
+
+def find_hidden(jobs: JobListQuerySet) -> HiddenArguments:
+    return HiddenArguments(jobs, _list_kinds(jobs) if registry.adopt_task else ())
+
+
+def iter_named_kinds(jobs: JobListQuerySet, text: str) -> Iterator[tuple[str, str]]:
+    """Yield each kind that starts with a word of the search or has it as a dotted part, and the rest of the search.
+
+    The search reads only recent jobs, but an index finds those of a kind at any age.
+    """
+    try:
+        terms = parse_terms(text)
+    except ParseError:
+        return
+    words = [term for term in terms if not is_value_term(term) and not term.isdigit()]
+    for kind in sorted(_list_kinds(jobs)) if words else ():
+        if named := [word for word in words if kind.startswith(word) or f".{word}." in f"{kind}."]:
+            yield kind, " ".join(term for term in terms if term not in named)
 
 
 def _filter_tags(jobs: JobListQuerySet, terms: list[str]) -> tuple[JobListQuerySet, list[str]]:
@@ -86,23 +102,17 @@ def _list_texts(term: Term) -> list[str]:
     return list(dict.fromkeys(value for value in term.values if isinstance(value, str)))
 
 
-def _match_identifier(text: str, with_payloads: bool) -> Q:
-    """Match a unique key, workflow ID or ``#ID``. A plain number is a job ID only if it can't be an argument."""
+def _match_identifier(text: str, hidden: HiddenArguments | None) -> Q:
+    """Match a unique key, workflow ID or ``#ID``. A plain number is a job ID only if it can't be an argument.
+
+    ``hidden`` is ``None`` if no payload may be searched.
+    """
     keys = [extension.get_unique_key(text) for extension in registry.extensions]
-    if with_payloads:  # Any other key may contain an argument.
-        keys.append(text)
     condition = Q(unique_key__in=keys) | Q(workflow_id=text)
-    job_id = parse_digits(clean(text.removeprefix("#"))) if text[0] == "#" or not with_payloads else None
+    if hidden is not None:  # Any other key may contain an argument.
+        condition |= Q(unique_key=text) & ~hidden.match_jobs()
+    job_id = parse_digits(clean(text.removeprefix("#"))) if text[0] == "#" or hidden is None else None
     return condition if job_id is None else condition | Q(pk=job_id)
-
-
-def _match_kinds(jobs: JobListQuerySet, text: str) -> set[str]:
-    """Return the kinds that start with ``text`` or have it as a dotted part."""
-    return {kind for kind in _list_kinds(jobs) if kind.startswith(text) or f".{text}." in f"{kind}."}
-
-
-def _filter_kinds(jobs: JobListQuerySet, kinds: set[str]) -> JobListQuerySet:
-    return jobs.filter_groups(Q(kind__in=kinds), lambda group: group.kind in kinds)
 
 
 def _list_kinds(jobs: JobListQuerySet) -> set[str]:

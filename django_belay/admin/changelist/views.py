@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from copy import copy
 from datetime import datetime
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
@@ -20,6 +21,7 @@ from django.utils.translation import gettext
 from django_belay import conf
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_duration
+from django_belay._api.privacy import is_payload_lookup
 from django_belay._api.timezones import to_utc
 from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
@@ -37,13 +39,15 @@ from django_belay.queries.search import ERROR_KEYS
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import FIRST_KEY
 
-from .search import search
+from .search import find_hidden, iter_named_kinds, search
 
 if TYPE_CHECKING:
     from django_belay.admin.job import JobAdmin
 
 #: Counting stops at this number of jobs.
 MAX_COUNTED: Final = 1_000
+#: The most kinds that a search offers as filters.
+MAX_OFFERED_KINDS: Final = 10
 
 _CURSOR: Final = re.compile(r"(older|newer)-(\d{1,18})")
 
@@ -60,6 +64,14 @@ class FilterOnlyChangeList(ChangeList):
 
     queryset: JobListQuerySet
 
+    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> JobListQuerySet:
+        """Keep a lookup in the URL, such as ``input__card__startswith``, from matching a job that hides an argument."""
+        jobs: Any = super().get_queryset(request, exclude_parameters)
+        lookups = ((name, value) for name, values in request.GET.lists() for value in values)
+        if any(is_payload_lookup(*one, columns=("input", "meta")) for one in lookups):
+            return jobs.exclude(find_hidden(jobs).match_jobs())  # type: ignore[no-any-return]
+        return jobs  # type: ignore[no-any-return]
+
     def get_results(self, request: HttpRequest) -> None:
         self.result_count, self.result_list = 0, []
 
@@ -73,11 +85,13 @@ class JobChangeList(FilterOnlyChangeList):
         end: The last job ID examined, if the scan limit was reached.
         numbered_job: The job whose ID is the search text. The list shows the jobs that contain that number.
         text_search: The query string that searches for the text, if the list shows the jobs that it identifies.
+        named_kinds: The kinds that the search names, each with the query string that filters by it instead.
     """
 
     count: DisplayCount | None = None
     newer = older = text_search = ""
     numbered_job: Job | None = None
+    named_kinds: Sequence[tuple[str, str]] = ()
     end: int | None = None
 
     def get_results(self, request: HttpRequest) -> None:
@@ -98,6 +112,11 @@ class JobChangeList(FilterOnlyChangeList):
         self.can_show_all = self.multi_page = False
         if has_perm(request, "view_job_payload"):
             self._offer_other_meanings(self.query.strip())
+        if self.query and not self.params.get("kind"):
+            self.named_kinds = [
+                (sanitize(kind), self.get_query_string({"kind": kind, SEARCH_VAR: rest or None}))
+                for kind, rest in islice(iter_named_kinds(self.queryset, self.query), MAX_OFFERED_KINDS)
+            ]
 
     def _offer_other_meanings(self, text: str) -> None:
         if (job_id := parse_digits(text)) is not None:
