@@ -12,8 +12,9 @@ import pytest
 from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
-from django_belay.exceptions import NotSupportedByProfile
-from django_belay.storage.base import Ack, CronRow, NewStep
+from django_belay.engine.clock import SystemClock
+from django_belay.exceptions import Fail, NotSupportedByProfile, Snooze
+from django_belay.storage.base import Ack, Applied, CronRow, NewStep
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
@@ -32,6 +33,8 @@ from tests.behaviour.operations import (
     make_ack,
     make_awaiting,
 )
+from tests.behaviour.supervised import Supervised, eventually
+from tests.behaviour.workbench import Workbench
 
 #: The (type, schema) pairs of event and result records, the only ones that jobs write in this profile.
 CORE = {(8, 1), (10, 2)}
@@ -121,6 +124,55 @@ def test_failed_attempt_stores_an_error_code_and_uses_the_stored_retry_policy(
         2,
         [{"error": "timeout", "attempt": 2}],
     )
+    assert strict.pairs() == {(8, 1)}
+
+
+def test_failure_with_attempts_left_is_stored_as_a_cancellation(strict: Strict, clock: SimClock) -> None:
+    [job] = add_running(strict.store, clock, max_attempts=2)
+    assert ack_job(strict.store, clock, job, Failed(error={"error": "boom"})) == Applied(job.id, "cancelled")
+    before = snapshot(strict.store, job.id)
+    assert before[:2] == ("cancelled", 1)
+    assert snapshot(strict.reopen(), job.id)[:2] == before[:2]
+    assert strict.store.get_job(job.id).errors == before[3]
+    assert strict.pairs() == {(8, 1)}
+
+
+def _raise(error: BaseException) -> None:
+    raise error
+
+
+#: Each way to end that the profile can't store as it is: the job's code, its options and its row.
+EARLY_ENDINGS: dict[str, tuple[Callable[[Any], object], dict[str, Any], dict[str, Any]]] = {
+    "Fail": (lambda ctx: _raise(Fail("declined")), {}, {}),
+    "ctx.fail()": (lambda ctx: ctx.fail("declined"), {}, {}),
+    "on_failure": (lambda ctx: ctx.fail("declined"), {"on_failure": "handler"}, {}),
+    "retry_on": (lambda ctx: _raise(KeyError()), {"retry_on": (OSError,)}, {}),
+    "snooze": (lambda ctx: _raise(Snooze(ctx.job.inserted_at + timedelta(days=1))), {}, {}),
+    "unstorable result": (lambda ctx: 2**64, {}, {}),
+    "invalid input": (lambda ctx: None, {}, {"input": {"$enc": "x"}}),
+    "unknown argument": (lambda ctx: None, {}, {"input": {"new": 1}}),
+    "unknown kind": (lambda ctx: None, {}, {"kind": "unknown"}),
+}
+
+
+@pytest.mark.parametrize(("max_attempts", "state"), [(3, "cancelled"), (1, "failed")])
+@pytest.mark.parametrize("ending", EARLY_ENDINGS)
+def test_worker_ends_a_job_that_gives_up_in_its_first_attempt(
+    strict: Strict, ending: str, max_attempts: int, state: str
+) -> None:
+    function, options, fields = EARLY_ENDINGS[ending]
+    clock: Any = SystemClock()
+    bench = Workbench(strict.store, clock, busy_poll_s=0.01, idle_poll_s=0.05, job_logs=False)
+    bench.define(function, **options)
+    bench.define(lambda job_id: None, "handler")
+    job_id = bench.add(max_attempts=max_attempts, **fields)
+    worker = Supervised(bench)
+    worker.start()
+    try:
+        eventually(lambda: strict.store.get_job(job_id).finished_at)
+    finally:
+        worker.stop()
+    assert snapshot(strict.reopen(), job_id)[:2] == (state, 1)
     assert strict.pairs() == {(8, 1)}
 
 
@@ -234,9 +286,6 @@ UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
     ),
     "waiting for a signal": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=make_awaiting(store.get_job(lease.job_id))), now=clock.now()
-    ),
-    "failing a job permanently": lambda store, clock, lease: store.ack(
-        Ack(lease=lease, outcome=Failed(error={"error": "boom"})), now=clock.now()
     ),
     "results that are too large": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Succeeded(b"\x83a\x07")), now=clock.now()

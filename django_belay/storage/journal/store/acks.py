@@ -13,7 +13,16 @@ from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.fence import Fence, is_held
 from django_belay.contract.job import JSON, Lease
 from django_belay.contract.names import job_scope
-from django_belay.contract.outcome import Awaiting, Continued, Snoozed, Succeeded, apply_outcome
+from django_belay.contract.outcome import (
+    Awaiting,
+    Cancelled,
+    Continued,
+    Failed,
+    Outcome,
+    Snoozed,
+    Succeeded,
+    apply_outcome,
+)
 from django_belay.exceptions import PayloadTooLarge
 from django_belay.records.reserved import LOG_SIGNAL
 from django_belay.records.unread_signals import find_unread
@@ -104,7 +113,7 @@ class AckOperations(Operations):
         row = txn.indexes.open.get(job_id)
         if row is None or not is_lease_held(row, ack.lease):
             return (self._is_resent and _find_applied(txn, ack)) or Stale(job_id)
-        outcome = ack.outcome
+        outcome = _get_outcome(txn, row, ack)
         if type(outcome) is Succeeded:
             _check_result(job_id, outcome.result or b"")
         signal_present = isinstance(outcome, Awaiting) and transitions.has_signal(txn, outcome)
@@ -165,6 +174,12 @@ def _check_result(job_id: int, result: bytes) -> None:
         raise PayloadTooLarge(subject, size=len(result), limit=limit, setting=limit_name)
 
 
+def _get_outcome(txn: Transaction, row: Row, ack: Ack) -> Outcome:
+    """Return the outcome to store. Standard records can end a job that has attempts left only by cancelling it."""
+    is_early = type(ack.outcome) is Failed and ack.lease.attempt < row["max_attempts"]
+    return Cancelled(reason="cancelled") if is_early and txn.memory.profile == "strict" else ack.outcome
+
+
 def _find_applied(txn: Transaction, ack: Ack) -> Applied | None:
     """Return the result of an ack that has already been applied, or ``None`` if it hasn't been.
 
@@ -173,7 +188,8 @@ def _find_applied(txn: Transaction, ack: Ack) -> Applied | None:
     row = txn.find(ack.lease.job_id)
     if row is None or isinstance(ack.outcome, Awaiting):
         return None
-    changes = apply_outcome(ack.outcome, now=txn.now, cancel_requested=row["cancel_requested"])
+    outcome = _get_outcome(txn, row, ack)
+    changes = apply_outcome(outcome, now=txn.now, cancel_requested=row["cancel_requested"])
     is_applied = row["state"] == changes.state and row["attempt"] == ack.lease.attempt + changes.attempt_delta
     return Applied(row["id"], row["state"]) if is_applied else None
 
